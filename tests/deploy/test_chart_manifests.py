@@ -82,6 +82,12 @@ def test_lint_passes(tmp_path: Path) -> None:
         (INSECURE | {"objectStore": {"endpoint": "minio:9000"}}, "endpoint"),
         (INSECURE | {"storage": {"size": "50GB"}}, "size"),
         (SECURE | {"insecure": "false"}, "insecure"),
+        (INSECURE | {"node": 5}, "did you mean nodes"),
+        (INSECURE | {"bakcup": {"schedule": "@daily"}}, "did you mean backup"),
+        (INSECURE | {"network_policy": {"enabled": True}}, "did you mean networkPolicy"),
+        (INSECURE | {"storage": {"classname": "fast"}}, "did you mean storage.className"),
+        (INSECURE | {"storage": {"sise": "1Gi"}}, "did you mean storage.size"),
+        (INSECURE | {"gateway": {"ingress": {"hosts": ["a"]}}}, "did you mean gateway.ingress.host"),
     ],
 )
 def test_incomplete_or_invalid_values_are_refused(values: dict[str, Any], message: str) -> None:
@@ -119,11 +125,11 @@ def notes(values: dict[str, Any], folder: Path) -> str:
 
 
 def test_unknown_values_are_ignored_with_a_warning(tmp_path: Path) -> None:
-    unknown = {"node": 5, "storage": {"classname": "fast"}, "gateway": {"ingress": {"hosts": ["a"]}}}
+    unknown = {"team": "a", "storage": {"tier": "fast"}, "gateway": {"ingress": {"owner": "b"}}}
     assert render(INSECURE | unknown) == render(INSECURE)
     warning, *names = notes(INSECURE | unknown, tmp_path / "unknown").strip().splitlines()
     assert warning.startswith("WARNING")
-    assert [name.strip() for name in names] == ["gateway.ingress.hosts", "node", "storage.classname"]
+    assert [name.strip() for name in names] == ["gateway.ingress.owner", "storage.tier", "team"]
     assert not notes(full_values(), tmp_path / "known").strip()
 
 

@@ -84,9 +84,10 @@ def test_a_misspelled_security_variable_stops_the_start(variable: str, hint: str
 
 
 @pytest.mark.parametrize(("name", "key"), [("NODES", "NODE"), ("LOG_LEVL", "LOG_LEVEL"), ("DTAA", "DATA")])
-def test_other_misspelled_variables_only_warn(name: str, key: str) -> None:
-    (warning,) = load(None, LEAST | {f"CORGI_{name}": "x"})[1]
-    assert warning.endswith(f"CORGI_{name} is not a configuration key and is ignored; did you mean CORGI_{key}?")
+def test_any_misspelled_key_stops_the_start(name: str, key: str) -> None:
+    with pytest.raises(CorgiError, match=f"CORGI_{name} is not a configuration key") as caught:
+        load(None, LEAST | {f"CORGI_{name}": "x"})
+    assert f"did you mean CORGI_{key}?" in caught.value.hint
 
 
 @pytest.mark.parametrize(

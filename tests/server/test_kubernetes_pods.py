@@ -455,8 +455,8 @@ def test_values_that_stop_a_node_are_refused(tmp_path: Path, keys: dict[str, str
 
 def test_missing_secret_and_unknown_key_only_warn(tmp_path: Path) -> None:
     lines: list[str] = []
-    check_configuration(variables(tmp_path, suspicion="300"), Pods(SERVICE, 3), lines.append, certificates=True)
-    assert "CORGI_SUSPICION " in lines[0]
+    check_configuration(variables(tmp_path, team="a"), Pods(SERVICE, 3), lines.append, certificates=True)
+    assert "CORGI_TEAM " in lines[0]
     assert "tls.secretName does not exist" in lines[1]
 
 

@@ -1,4 +1,4 @@
-# The names in each group of values, for the warning in NOTES.txt. Templates cannot read values.schema.json.
+# The names in each group of values, to find unknown ones. Templates cannot read values.schema.json.
 "": [global, enabled, image, imagePullPolicy, imagePullSecrets, nodes, clusterId, clusterDomain, dnsCacheSeconds, ipv6,
   tls, admin, insecure, identity, kafka, external, config, extraEnv, updateStrategy, storage, objectStore,
   serviceAccount, requireSeparateMachines, resources, nodeSelector, tolerations, topologySpreadConstraints,

@@ -1,7 +1,7 @@
 """Configuration values given as text: environment variables and command-line flags.
 
 Both are derived from the fields of the configuration struct, so a new key needs no code here. An empty value is an
-error, and so is a misspelled security variable. Other unknown variables only cause a warning, as in earlier releases.
+error, and so is a variable that resembles a key. Others only cause a warning, because platforms set some.
 """
 
 from __future__ import annotations
@@ -31,9 +31,18 @@ CLIENT_VARIABLES = frozenset(
         "CORGI_TLS",
         "CORGI_CLUSTER",
         "CORGI_CLUSTERS",
+        "CORGI_FROM_PASSWORD",
         "CORGI_PASSWORD",
         "CORGI_PROFILE",
         "CORGI_PROVIDER_TIMEOUT",
+        "CORGI_SCHEMA_REGISTRY",
+        "CORGI_SIGN_IN_AUDIENCE",
+        "CORGI_SIGN_IN_CA_FILE",
+        "CORGI_SIGN_IN_CLIENT_ID",
+        "CORGI_SIGN_IN_CLIENT_SECRET_FILE",
+        "CORGI_SIGN_IN_ISSUER",
+        "CORGI_SIGN_IN_REDIRECT_URI",
+        "CORGI_SIGN_IN_SCOPE",
         "CORGI_TOKEN",
         "CORGI_TOKEN_AUDIENCE",
         "CORGI_TOKEN_FILE",
@@ -63,7 +72,6 @@ MAY_BE_EMPTY = frozenset(
 
 _SIMILARITY_MIN = 0.85
 _SECURITY_NAME = re.compile(r"(tls|auth|authentication|first_admin)(_|$)")  # refused even if it resembles no key
-_SECURITY_KEY = re.compile(r"tls_\w+|(kafka_|metrics_)?authentication|first_admin\w*")  # none of these was in 0.2.0
 _SERVICE_LINK = re.compile(r"(^|_)(service_host|service_port(_\w+)?|port(_\d+_\w+)?)$")  # set by Kubernetes and Docker
 _BOOLEANS = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
 
@@ -76,7 +84,7 @@ def flag_of(key: str) -> str:
 def from_environment(struct: type[msgspec.Struct], environment: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
     """Return the values of the CORGI_* variables, and a warning for each variable that is not a key.
 
-    Raises CorgiError "invalid-configuration" for an invalid value or a misspelled security key.
+    Raises CorgiError "invalid-configuration" for an invalid value or a misspelled key.
     """
     values: dict[str, Any] = {}
     warnings: list[str] = []
@@ -156,18 +164,17 @@ def _split(text: str) -> list[str]:
 
 
 def _check_unknown(variable: str, key: str, keys: tuple[str, ...]) -> str:
-    """Return the warning for an unknown variable. Refuse it if ignoring it could leave the node unprotected."""
+    """Return the warning for an unknown variable. Refuse it if it resembles a key, or concerns security."""
     what = f"the variable {variable} is not a configuration key"
     if _SERVICE_LINK.search(key):
         return f"{what} and is ignored"
     similar = difflib.get_close_matches(key, keys, n=1, cutoff=_SIMILARITY_MIN)
     similar = similar or [known for known in keys if sorted(known) == sorted(key)]  # swapped letters in a short key
-    guess = f"did you mean {ENVIRONMENT_PREFIX}{similar[0].upper()}?" if similar else ""
-    if similar and _SECURITY_KEY.fullmatch(similar[0]):
-        raise _refuse(what, hint=f"{guess} If not, unset the variable")
+    if similar:
+        raise _refuse(what, hint=f"did you mean {ENVIRONMENT_PREFIX}{similar[0].upper()}? If not, unset the variable")
     if _SECURITY_NAME.match(key):
         raise _refuse(what, hint="unset the variable; corgi server --help lists the keys")
-    return f"{what} and is ignored; {guess}" if guess else f"{what} and is ignored"
+    return f"{what} and is ignored"
 
 
 def _refuse(message: str, *, hint: str = "") -> CorgiError:

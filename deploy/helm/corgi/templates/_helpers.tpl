@@ -307,16 +307,42 @@ changes, and no pod restarts.
 {{- end }}
 {{- end }}
 
-{{/* A line for each unknown value. It takes the names of each group, the prefix of one group, and its values. */}}
+{{/* A line for each unknown value. It fails for one that resembles a known one.
+It takes the names of each group, the prefix of one group, and its values. */}}
 {{- define "corgi.unknownValues" -}}
 {{- $names := index . 0 }}
 {{- $prefix := index . 1 }}
 {{- range $name, $value := index . 2 }}
 {{- $group := printf "%s%s." $prefix $name }}
 {{- if not (has $name (get $names $prefix)) }}
+{{- range get $names $prefix }}
+{{- if include "corgi.resembles" (list $name .) }}
+{{- fail (printf "the chart has no value %s%s; did you mean %s%s?" $prefix $name $prefix .) }}
+{{- end }}
+{{- end }}
   {{ $prefix }}{{ $name }}
 {{- else if and (hasKey $names $group) (kindIs "map" $value) }}
 {{- include "corgi.unknownValues" (list $names $group $value) }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+"true" if two names are equal apart from case, separators, the order of their letters, and one letter in each. Short names must
+share their first letter.
+*/}}
+{{- define "corgi.resembles" -}}
+{{- $forms := list }}
+{{- range . }}
+{{- $name := regexReplaceAll "[^a-z0-9]" (lower .) "" }}
+{{- $start := ternary (substr 0 1 $name) "" (lt (len $name) 6) }}
+{{- $own := list (print "~" (splitList "" $name | sortAlpha | join "")) (print (substr 0 1 $name) ":" $name) (print ":" $name) }}
+{{- range $at := until (len $name) }}
+{{- $own = append $own (print $start ":" (substr 0 $at $name) (substr (add1 $at | int) (len $name) $name)) }}
+{{- end }}
+{{- $forms = append $forms $own }}
+{{- end }}
+{{- range first $forms }}
+{{- if has . (last $forms) }}true{{ end }}
 {{- end }}
 {{- end }}
