@@ -100,6 +100,7 @@ user denials
 user audit
 token create admin
 token list
+token confirm
 token revoke {token}
 backup {tmp}/backup
 backup resume
@@ -226,6 +227,7 @@ def test_commands_on_a_full_cluster(
     (tmp_path / "full_app.py").write_text(APP)
     monkeypatch.syspath_prepend(tmp_path)
     configuration = f"""
+        authentication = "off"
         first_admin = "admin"
         first_admin_password_file = "{tmp_path}/password"
         object_store = "{tmp_path}/store"

@@ -176,18 +176,18 @@ async def test_a_new_namespace_takes_no_group_unless_it_is_named(admin: corgi.Co
     assert "namespace of another user" in (await refusal(shop.groups.describe("shop.eu.web"))).message
 
 
-async def test_a_password_change_can_end_all_other_sessions(broker: Broker, admin: corgi.Corgi) -> None:
+async def test_a_password_change_ends_all_other_sessions(broker: Broker, admin: corgi.Corgi) -> None:
     await admin.topics.create("news", partitions=1)
     token = await admin.tokens.create()
     async with (
         corgi.connect(broker.servers, user="admin", password="secret") as old,
         corgi.connect(broker.servers, token=token.secret) as by_token,
     ):
-        await admin.users.set_password("admin", "second")
+        await admin.users.set_password("admin", "second", keep_old=True)
         assert (await old.whoami()).admin
-        error = await refusal(by_token.users.set_password("admin", "third", end_sessions=True))
+        error = await refusal(by_token.users.set_password("admin", "third"))
         assert error.code == "invalid-argument"
-        await admin.users.set_password("admin", "third", end_sessions=True)
+        await admin.users.set_password("admin", "third")
         assert {(await refusal(one.whoami())).code for one in (old, by_token)} == {"authentication-failed"}
     assert await admin.tokens.list() == []
 

@@ -78,13 +78,14 @@ async def failed_logins(admin):
     return sum(denial.count for denial in await admin.users.denials())
 
 
-@pytest.mark.parametrize("end_sessions", [False, True])
-async def test_client_reads_its_password_file_again(broker, admin, profile, password_file, end_sessions):
+@pytest.mark.parametrize("keep_old", [False, True])
+async def test_client_reads_its_password_file_again(broker, admin, profile, password_file, keep_old):
     async with corgi.connect(profile=profile, publish_timeout=PATIENCE_S) as mq:
         await mq.publish("news", b"before")
         password_file.write_text("new\n")
-        await admin.users.set_password("app", "new", end_sessions=end_sessions)
-        if not end_sessions:
+        await admin.users.set_password("app", "new", keep_old=keep_old)
+        if keep_old:
+            await admin.users.drop_old_password("app")
             await restart(broker)
         await mq.publish("news", b"after")
         assert "app:new@" in mq.endpoint.url()
@@ -139,7 +140,7 @@ async def test_celery_reads_its_password_file_again(admin, profile, password_fil
 async def test_running_task_waits_for_its_password_file(admin, profile, password_file, has_logged_in):
     connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
     before = await connection.client() if has_logged_in else None
-    await admin.users.set_password("app", "new", end_sessions=True)
+    await admin.users.set_password("app", "new")
     connection.serves_tasks = True
     step = connection.persist(lambda mq: mq.publish("news", b"next step"), "send a step")
     sending = asyncio.create_task(step)
@@ -158,7 +159,7 @@ async def test_retry_on_a_second_client_waits_for_its_password_file(admin, profi
     first = await connection.client()
     second = await (await connection.for_retries()).client()
     assert second is not first
-    await admin.users.set_password("app", "new", end_sessions=True)
+    await admin.users.set_password("app", "new")
     sending = asyncio.ensure_future(second.publish("news", b"retry", timeout=PATIENCE_S))
     async with asyncio.timeout(PATIENCE_S):
         while not sending.done() and await failed_logins(admin) < 4:
@@ -171,7 +172,7 @@ async def test_retry_on_a_second_client_waits_for_its_password_file(admin, profi
 async def test_sender_is_told_that_its_password_is_refused(admin, profile):
     connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
     await connection.client()
-    await admin.users.set_password("app", "new", end_sessions=True)
+    await admin.users.set_password("app", "new")
     with pytest.raises(corgi.CorgiError, match="authentication-failed"):
         async with asyncio.timeout(PATIENCE_S):
             await connection.persist(lambda mq: mq.publish("news", b"task"), "send a task")

@@ -372,6 +372,7 @@ WRITES = {
     "Users.import_file_users": of_cluster(lambda mq: mq.users.import_file_users(), is_possible=False),
     "Tokens.create": of_user(lambda mq, n, _: mq.tokens.create(n), observe=lambda mq, n: mq.tokens.list(n)),
     "Tokens.revoke": of_user(lambda mq, _, one: mq.tokens.revoke(one.id), a_token, lambda mq, n: mq.tokens.list(n)),
+    "Tokens.confirm": of_cluster(lambda mq: mq.tokens.confirm(), is_possible=False),
     "Corgi.raise_level": of_cluster(lambda mq: mq.raise_level(), is_possible=False),
     "Nodes.configure": of_cluster(lambda mq: mq.nodes.configure(retention_ms=10**9)),
     "Nodes.pause": of_cluster(lambda mq: mq.nodes.pause()),

@@ -155,7 +155,7 @@ TABLE = [
     *rows(REQUEST_S, "Timers.list page cancel fire fire_all Timer.cancel Schedules.put get list delete fire"),
     *rows(REQUEST_S, "Nodes.list plan safe_to_stop stop_checks set_replicas groups set_groups settings configure"),
     *rows(REQUEST_S, "Nodes.pause resume invite replace drain remove tls Tokens.create list revoke"),
-    *rows(REQUEST_S, "Users.drop_old_password"),
+    *rows(REQUEST_S, "Users.drop_old_password Tokens.confirm"),
     *rows(REQUEST_S, "Users.add remove grant revoke set_password lock_out unlock set_quota describe list"),
     *rows(REQUEST_S, "Users.import_file_users denials audit audit_page"),
     *rows(REQUEST_S, "Subscription.statistics close GroupSubscription.seek pause resume statistics close"),

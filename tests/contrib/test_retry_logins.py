@@ -61,7 +61,8 @@ async def test_retry_leaves_the_connection_quota_to_other_processes(broker, admi
 
 
 async def test_retries_after_a_change_of_the_password(admin, connection):
-    await admin.users.set_password("app", "new")
+    await admin.users.set_password("app", "new", keep_old=True)
+    await admin.users.drop_old_password("app")
     for _ in range(2):
         await retry(connection)
     assert [message.value async for message in admin.replay(QUEUE)] == [b"retry"] * 2

@@ -139,7 +139,7 @@ def test_git_ignores_a_clusters_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration("docker-compose")
-def test_a_restore_of_a_compose_node_brings_back_a_revoked_token(
+def test_a_restore_of_a_compose_node_needs_a_confirmation_of_its_tokens(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     service = compose_services()["corgi-1"]
@@ -164,8 +164,7 @@ def test_a_restore_of_a_compose_node_brings_back_a_revoked_token(
         assert main(["backup", store, "--max-pause=2000", f"--profile={old.parent / 'admin'}"]) == 0
         mq.tokens.revoke(token.id)
     assert main(["backup", "restore", store, f"--config={new / 'corgi.toml'}"]) == 0
-    with (
-        running(*container(new)),
-        corgi.connect_sync(address, tls=corgi.TLS(ca=new / "ca.crt"), token=token.secret) as mq,
-    ):
-        assert mq.publish("orders", b"second").offset == 1
+    with running(*container(new)), corgi.connect_sync(profile=new.parent / "admin") as admin:
+        admin.tokens.confirm()
+        with corgi.connect_sync(address, tls=corgi.TLS(ca=new / "ca.crt"), token=token.secret) as mq:
+            assert mq.publish("orders", b"second").offset == 1

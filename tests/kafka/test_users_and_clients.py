@@ -35,6 +35,7 @@ from waiting import PATIENCE_S
 pytestmark = pytest.mark.long
 
 CONFIGURATION = """
+authentication = "off"
 kafka_mechanisms = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN"
 
 [[users]]

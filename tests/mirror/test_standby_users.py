@@ -138,10 +138,10 @@ async def test_tokens_of_the_standby_last_until_the_source_ends_the_sessions(bot
     assert "tokens are not copied; create tokens in this cluster for: shop" in both.warnings
     assert not await both.accepts(token=east_token.secret)
     west_token = await both.west.tokens.create("shop")
-    await both.east.users.set_password("shop", "second")
+    await both.east.users.set_password("shop", "second", keep_old=True)
     await both.copy()
     assert await both.accepts(token=west_token.secret)
-    await both.east.users.set_password("shop", "third", end_sessions=True)
+    await both.east.users.set_password("shop", "third")
     await both.copy()
     assert not await both.accepts(token=west_token.secret)
 

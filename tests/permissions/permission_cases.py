@@ -786,7 +786,7 @@ cases(
     {
         "users.grant": lambda mq, v: mq.users.grant(v["user"], publish="log"),
         "users.revoke": lambda mq, v: mq.users.revoke(v["user"], monitor=True),
-        "users.set_password": lambda mq, v: mq.users.set_password(v["user"], "pw", end_sessions=True),
+        "users.set_password": lambda mq, v: mq.users.set_password(v["user"], "pw"),
         "users.drop_old_password": lambda mq, v: mq.users.drop_old_password(v["user"]),
         "users.set_quota": lambda mq, v: mq.users.set_quota(v["user"], connections=1),
         "users.lock_out": lambda mq, v: mq.users.lock_out(f"oidc:corp:user:{v['user']}"),
@@ -794,17 +794,18 @@ cases(
         "users.remove": lambda mq, v: mq.users.remove(v["user"]),
     },
     *("corgi user grant $user --publish log", "corgi user revoke $user --monitor", "corgi user remove $user"),
-    *("corgi user password $user --end-sessions", "corgi user quota $user --connections 1"),
+    *("corgi user password $user", "corgi user quota $user --connections 1"),
     "corgi user lock-out oidc:corp:user:$user",
     *("corgi user drop-old-password $user", "DELETE /v1/users/$user/old-password"),
     *[f'POST /v1/users/$user/{verb} {{"monitor":true}}' for verb in ("grant", "revoke")],
-    'PUT /v1/users/$user/password {"password":"pw","end_sessions":true}',
+    'PUT /v1/users/$user/password {"password":"pw"}',
     *('PATCH /v1/users/$user/quotas {"connections":1}', "DELETE /v1/users/$user"),
     given=a_user,
 )
 cases(
     "alter cluster",
-    {"tokens.revoke": lambda mq, v: mq.tokens.revoke(v["token"])},
+    {"tokens.revoke": lambda mq, v: mq.tokens.revoke(v["token"]), "tokens.confirm": lambda mq, _: mq.tokens.confirm()},
+    "corgi token confirm",
     *("corgi token revoke $token", "DELETE /v1/tokens/$token", "POST /access/revoke?token=$token"),
     given=a_token,
 )

@@ -25,7 +25,7 @@ from corgi.cli.main import main
 from corgi.server.config import UNSAFE_PHRASE, check, load
 from corgi.server.users import parse_security
 
-LEAST: dict[str, Any] = {"node": 1, "data": "somewhere", "kafka_listen": "127.0.0.1:9092"}
+LEAST: dict[str, Any] = {"node": 1, "data": "somewhere", "authentication": "off", "kafka_listen": "127.0.0.1:9092"}
 CREDENTIAL = str(credential_of(Derivation(SCRAM_SHA_256, b"secret", b"salt", 4096)))
 STRONG = str(credential_of(Derivation(SCRAM_SHA_512, b"secret", b"salt", 4096)))
 ALICE = {"name": "alice", "credentials": [CREDENTIAL, STRONG]}
@@ -60,7 +60,9 @@ def test_users_enable_login_on_every_listener_by_default() -> None:
 
 
 def test_users_without_a_listener_do_no_harm() -> None:
-    config = check({"node": 1, "data": "x", "users": [ALICE], "kafka_security": "sasl_plaintext"})
+    config = check(
+        {"node": 1, "data": "x", "authentication": "off", "users": [ALICE], "kafka_security": "sasl_plaintext"}
+    )
     assert config.security.mechanisms == {}
     assert list(config.security.users) == ["alice"]
 
@@ -147,10 +149,21 @@ def test_authenticated_listener_may_be_exposed() -> None:
     assert check({**open_listener, "listen_without_authentication": UNSAFE_PHRASE}).security.mechanisms == {}
 
 
-@pytest.mark.parametrize("mode", ["off", "required"])
-def test_file_users_without_acls_warn_that_they_are_administrators(mode: str) -> None:
+def test_file_users_need_an_explicit_mode() -> None:
+    with pytest.raises(CorgiError, match="does not say whether clients"):
+        check({"node": 1, "data": "x", "users": [ALICE], "acls": [RULE]})
+
+
+@pytest.mark.parametrize("mode", ["audit", "required"])
+def test_file_users_are_administrators_only_if_the_file_says_so(mode: str) -> None:
+    assert "'alice' would be an administrator" in refusal(authentication=mode, users=[ALICE]).message
+    for more in ({"users": [{**ALICE, "superuser": True}]}, {"users": [ALICE], "acls": [RULE]}):
+        assert list(check({**LEAST, "authentication": mode, **more}).security.users) == ["alice"]
+
+
+def test_file_users_without_acls_warn_that_they_are_administrators() -> None:
     def warnings(**more: Any) -> list[str]:
-        return load(None, {}, {"node": 1, "data": "x", "authentication": mode, "users": [ALICE], **more})[1]
+        return load(None, {}, {"node": 1, "data": "x", "authentication": "off", "users": [ALICE], **more})[1]
 
     [warning] = warnings()
     assert "'alice' and all other users of this configuration are administrators" in warning
@@ -162,7 +175,7 @@ def test_insecure_listeners_warn_when_users_exist(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
 
     def warnings(more: str) -> list[str]:
-        path.write_text(f'node = 1\ndata = "x"\n{more}\n{entry}')
+        path.write_text(f'node = 1\ndata = "x"\nauthentication = "off"\n{more}\n{entry}')
         return load(path, {})[1]
 
     assert warnings("") == []

@@ -142,6 +142,7 @@ async def test_released_backup_is_restored(release, folder, chunked):
     assert main(["backup", "restore", str(folder.with_name("backup")), "--config", str(settings)]) == 0
     async with opened(restored, level) as mq:
         await resume_restored(mq._shell)
+        await mq.tokens.confirm()
         before = await all_messages(mq)
     async with opened(restored, level, chunked=("numbers", "newest") if chunked else ()) as mq:
         assert await all_messages(mq) == before

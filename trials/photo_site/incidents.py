@@ -73,7 +73,7 @@ def cause(incident: str, seconds: str = "0") -> None:
         rig.save_password(rig.admin("user password site --keep-old"))
         rig.admin("user drop-old-password site")
     elif incident == "revoke":
-        output = rig.admin("user password site --end-sessions")
+        output = rig.admin("user password site")
         time.sleep(float(seconds))
         rig.save_password(output)
         for name in WORKERS:  # as a supervisor would
@@ -83,7 +83,7 @@ def cause(incident: str, seconds: str = "0") -> None:
         password = secrets.token_hex()
         rig.admin("user password site --ask-password --keep-old", password)
         rig.save_password(password)
-        print(rig.admin("user password site --ask-password --end-sessions", password))
+        print(rig.admin("user password site --ask-password", password))
     elif incident == "replace":
         for node in list(rig.ports):
             rig.replace_node(node)

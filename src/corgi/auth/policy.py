@@ -33,6 +33,7 @@ class Policy:
         users: All users by name.
         file_users: The names of those that come from the configuration file.
         file_rules: The rules that come from the configuration file.
+        old_passwords: When each user's old password expires, or 0 if that is not decided yet.
         has_rules: False while only a configuration file without rules applies, which allows everything.
     """
 
@@ -53,6 +54,7 @@ class Policy:
         if not directory.version and files.first_admin is not None:
             records = {files.first_admin.name: files.first_admin}
         self.users = {**from_files, **{name: _user(record) for name, record in records.items()}}
+        self.old_passwords = {name: one.old_until_ms for name, one in records.items() if one.old_credentials}
         self.file_users = frozenset(from_files.keys() - records.keys())
         self.file_rules = frozenset(() if file_access is None else file_access.rules)
         self.restricts_anonymous = file_access is not None or directory.restricts_anonymous

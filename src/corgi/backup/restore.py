@@ -44,6 +44,7 @@ from corgi.runtime.folder import IDENTITY, LOCK, RESTORING, SNAPSHOTS, SPOOL, WA
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_path, write_fully
 from corgi.runtime.snapshots import SUFFIX
 from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET
+from corgi.state.directory import with_unconfirmed_tokens
 from corgi.state.machine import Machine
 from corgi.state.nodes import GroupPlacement, Nodes
 from corgi.state.settled import NOTHING
@@ -162,7 +163,7 @@ def install(path: Path) -> Path | None:
 
 
 def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: int = 0) -> None:
-    """Remove the old nodes and clients from a group's state, and pause its retention and timers.
+    """Remove the old nodes and clients from a group's state, and pause its retention, timers and tokens.
 
     ``added_replicas`` is the replica count of a group that was added after the bootstrap. Like all groups,
     it starts on every founder.
@@ -172,6 +173,7 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
         if settled.workers:  # no worker follows to a new cluster id, and delivery would wait for their sessions
             machine.settled.put(key, settled._replace(workers=NOTHING, cancelled=NOTHING))
     machine.windows = {}
+    machine.directory = with_unconfirmed_tokens(machine.directory)
     machine.cursors.coordinators.clear()
     machine.leader_node = machine.leader_ballot = 0
     on_some = 0 < added_replicas < len(founders)

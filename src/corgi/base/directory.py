@@ -22,12 +22,13 @@ SHARED_RULES_MAX = 1_000  # rules from one source that belong to no copied user,
 COPIED_USERS_MAX = 100  # in one ``UserCopy``, like the next two
 COPIED_REMOVALS_MAX = 10  # each takes a pass over all rules and tokens
 COPIED_RULES_MAX = 250
+OLD_PASSWORD_MS = 7 * 86_400_000  # how long the previous password is kept; replicas apply it, so it cannot change
 TOKEN_ID_BYTES = 8
 UNCHANGED = -1
 
 Action = Literal[
     "add-user", "update-user", "remove-user", "put-credential", "drop-credential", "grant", "revoke", "create-token",
-    "revoke-token", "end-sessions", "rotate-password", "drop-old-password",
+    "revoke-token", "end-sessions", "rotate-password", "drop-old-password", "confirm-tokens",
 ]  # fmt: skip
 
 
@@ -49,6 +50,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         origin: Where the user was last copied from, or None for a user of this cluster.
         old_credentials: Those of the previous password, during a rotation. Each has the salt of the current one of its
             mechanism, because a SCRAM exchange announces only one.
+        old_until_ms: When those expire, or 0 if that is not decided yet.
     """
 
     name: str
@@ -60,6 +62,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sessions_since: int = 0
     origin: Origin | None = None
     old_credentials: tuple[str, ...] = ()
+    old_until_ms: int = 0
 
     def follows(self, source: str) -> bool:
         """Return whether a user of the same name in ``source`` may replace this one."""
@@ -100,6 +103,7 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         topic: With ``key``, the only queue that the token may consume. Empty if it has all of its owner's rights.
         group: The only consumer group in which it may consume that queue. A queue token without one is refused.
         parent: The id of the token that created this one. Revoking the parent revokes this one too.
+        unconfirmed: It was restored from a backup, and may have been revoked since. It is refused until confirmed.
     """
 
     digest: bytes
@@ -110,6 +114,7 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     group: str = ""
     description: str = ""
     parent: bytes = b""
+    unconfirmed: bool = False
 
     @property
     def id(self) -> bytes:

@@ -13,7 +13,7 @@ from corgi.cli.cluster_gateway_keys import FILE, FileOption
 from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
-from corgi.cli.terminal import say
+from corgi.cli.terminal import plural, say
 from corgi.cli.user import local_time, print_records
 
 app = App(
@@ -50,8 +50,8 @@ def create(
     Example: corgi token create billing --expires 90d
 
     JSON: {"id", "user", "expires_ms", "topic", "key", "group", "description",
-    "secret"}; the key is in base64. --sqs adds "access_key_id" and
-    "secret_access_key".
+    "unconfirmed", "secret"}; the key is in base64. --sqs adds "access_key_id"
+    and "secret_access_key".
 
     Parameters
     ----------
@@ -125,6 +125,8 @@ def list_(
     elif tokens:
         rows = [(one.id, one.user, local_time(one.expires_ms), one.topic or "", one.description) for one in tokens]
         print_table(("id", "user", "expires", "one queue of", "description"), rows)
+        if waiting := [one.id for one in tokens if one.unconfirmed]:
+            say(f"{plural(len(waiting), 'restored token')}, such as {waiting[0]}, must wait for: corgi token confirm")
     else:
         say("there are no tokens" if wanted is None else f"its token {wanted} has ended, or you may not see it")
     return Exit.OK
@@ -149,6 +151,26 @@ def revoke(
         token_id = _token_of(token_id, key_file)
     call(cluster, lambda mq: mq.tokens.revoke(token_id))
     report_done(output, {"revoked": token_id}, f"revoked the token {token_id}")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def confirm(owner: str | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Accept the tokens of a restored backup, which are refused until then.
+
+    First revoke those in corgi token list that were revoked after the backup was taken.
+
+    Example: corgi token confirm prometheus
+
+    JSON: {"confirmed"}
+
+    Parameters
+    ----------
+    owner
+        Confirm only this user's tokens.
+    """
+    call(cluster, lambda mq: mq.tokens.confirm(owner))
+    report_done(output, {"confirmed": True}, f"confirmed the restored tokens of {owner or 'all users'}")
     return Exit.OK
 
 

@@ -265,12 +265,13 @@ def password_(
     /,
     *,
     ask_password: Flag = False,
-    end_sessions: Flag = False,
     keep_old: Flag = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
     """Replace a user's password, and print the generated one.
+
+    This revokes the user's tokens and closes its connections, unless you add --keep-old.
 
     Example: corgi user password billing
 
@@ -282,10 +283,9 @@ def password_(
         The user.
     ask_password
         Prompt for the password, or read it from the first line of stdin.
-    end_sessions
-        Also revoke the user's tokens, and close its connections.
     keep_old
-        Also accept the current password, until corgi user drop-old-password.
+        Rotate without an interruption: also accept the current password for 7 days, or until corgi user
+        drop-old-password.
     """
     from corgi.client.transport.write_calls import write_call
 
@@ -293,7 +293,7 @@ def password_(
 
     @write_call
     async def work(mq: Corgi) -> UserInfo:
-        await mq.users.set_password(name, password, end_sessions=end_sessions, keep_old=keep_old)
+        await mq.users.set_password(name, password, keep_old=keep_old)
         return await mq.users.describe(name)
 
     _show("changed", call(cluster, work), output, None if ask_password else password)
@@ -523,7 +523,7 @@ def entry(
 ) -> int:
     """Print a [[users]] entry for the configuration file of every node.
 
-    If the file has no [[acls]], the user is an administrator on every port.
+    The file must also set authentication, and give the user [[acls]] or --superuser.
 
     On a terminal, the command prompts for the password twice. Otherwise it reads
     the first line of stdin. The entry holds salted SCRAM keys, not the password.

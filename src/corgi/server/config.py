@@ -154,7 +154,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         kafka_mechanisms: The SASL mechanisms to offer: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN. Without TLS, PLAIN
             sends passwords unencrypted.
         authentication: off allows everything; audit does too, and records what would be denied; required enforces
-            logins and permissions. It applies to the native port, and by default to the Kafka and metrics ports.
+            logins and permissions. It applies to the native port, and by default to the Kafka and metrics ports. It
+            must be set if there are users.
         kafka_authentication: The same for the Kafka listeners. If unset, it is required for a listener with SASL
             or if there are acls, and otherwise follows authentication.
         metrics_authentication: The same for GET /metrics. The health probes never need a login.
@@ -164,7 +165,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         first_admin_password_file: A file that holds its password.
         users: Users in addition to those of corgi user add, for all ports and the same on all nodes. Create entries
             with corgi user entry NAME. Ignored after corgi user import.
-        acls: Access rules for those users, the same on all nodes. Without rules, they are administrators.
+        acls: Access rules for those users, the same on all nodes. Without rules, each needs superuser = true, unless
+            authentication is off.
         identity_providers: The providers whose access tokens log clients in, the same on all nodes. Kafka listeners
             with SASL then also offer OAUTHBEARER.
         tls_cert: The PEM file with this node's certificate and any intermediate CAs. The three tls files are reloaded
@@ -376,6 +378,7 @@ def check(values: Mapping[str, Any]) -> ServerConfig:
         config.security  # noqa: B018 - raises if invalid
     except CorgiError as error:
         raise _refuse(error.message, hint=error.hint) from None
+    _check_file_users(config, states_mode="authentication" in values)
     return config
 
 
@@ -449,6 +452,21 @@ def _address(member: Member) -> Address:
                 hint="use addresses that other nodes can reach; only listen may be a wildcard",
             )
     return addresses[0]
+
+
+def _check_file_users(config: ServerConfig, *, states_mode: bool) -> None:
+    """Refuse users that look like a protection, and are none."""
+    if config.users and not states_mode:
+        raise _refuse(
+            f"the configuration has users, but does not say whether clients of {config.listen} must log in",
+            hint='set authentication = "required", or "off" to let anyone who reaches that port read and write',
+        )
+    unlimited = [] if config.acls else [user.name for user in config.users if not user.superuser]
+    if unlimited and config.authentication != "off":
+        raise _refuse(
+            f"there are no acls, so the user {unlimited[0]!r} would be an administrator",
+            hint="add acls, set superuser = true, or delete the users if they have been imported",
+        )
 
 
 def _check_tls(config: ServerConfig) -> None:

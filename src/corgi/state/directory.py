@@ -43,7 +43,6 @@ from corgi.state.index import PartitionLog
 
 PURGE_EVERY = 256  # expired tokens are removed whenever the table has grown by this many
 SECTION_RECORDS = 512
-ROTATION_ACTIONS = ("rotate-password", "drop-old-password")
 _LENGTH = struct.Struct(">I")
 
 
@@ -132,19 +131,31 @@ def changed(before: Directory, change: Change, now_ms: int, level: Level = level
         after = replace(after, imported=True, restricts_anonymous=change.restricts_anonymous)
     had_admin = change.keep_admin and (change.imports or _has_admin(after))
     for edit in change.edits:
-        if edit.action == "end-sessions" and level < levels.OWNERS:
-            raise levels.not_active("ending sessions", levels.OWNERS)
-        if edit.action in ROTATION_ACTIONS and level < levels.OLD_PASSWORDS:
-            raise levels.not_active("keeping an old password", levels.OLD_PASSWORDS)
+        if (feature := feature_of(edit)) is not None and level < feature[1]:
+            raise levels.not_active(*feature)
         edited = _EDITS[edit.action](after, edit, now_ms)
         after = _with_history(after, edited, edit, version) if level >= levels.OWNERS else edited
     if level >= levels.COPIED_USERS and change.copy is not None:
         after = _copied(after, change.copy, version)
+    if level >= levels.EXPIRING_PASSWORDS and (after.users is not before.users or not change.edits):
+        after = _with_aged_passwords(after, now_ms)
     if had_admin and not _has_admin(after):
         raise CorgiError("last-administrator", "this change would leave the cluster without an administrator")
     if after is before:
         return before
     return replace(after, version=version, secret=before.secret or change.secret)
+
+
+def feature_of(edit: Edit) -> tuple[str, Level] | None:
+    """Return the name and the level of the feature that an edit needs, if any."""
+    if edit.action in ("rotate-password", "drop-old-password"):
+        return "keeping an old password", levels.OLD_PASSWORDS
+    return ("ending sessions", levels.OWNERS) if edit.action == "end-sessions" else None
+
+
+def with_unconfirmed_tokens(directory: Directory) -> Directory:
+    """Return the directory of a restored backup, which cannot know which of its tokens were revoked later."""
+    return replace(directory, tokens={key: replace(one, unconfirmed=True) for key, one in directory.tokens.items()})
 
 
 def sections(directory: Directory) -> Iterator[bytes]:
@@ -236,7 +247,10 @@ def _copied_users(directory: Directory, records: Sequence[UserRecord], origin: O
         else:
             since, sessions_since = old.since, old.sessions_since
         since = max(since, min(record.since, version))
-        users[record.name] = replace(record, since=since, sessions_since=sessions_since, origin=origin)
+        until_ms = old.old_until_ms if old is not None and old.old_credentials == record.old_credentials else 0
+        users[record.name] = replace(
+            record, since=since, sessions_since=sessions_since, origin=origin, old_until_ms=until_ms
+        )
     if len(users) > limits.USERS_MAX:
         raise CorgiError("directory-full", f"the cluster may have at most {limits.USERS_MAX} users")
     if ended:
@@ -324,7 +338,19 @@ def _rotate_password(directory: Directory, edit: Edit, _now_ms: int) -> Director
         raise CorgiError("invalid-argument", what)
     if not set(map(salting_of, user.credentials)) <= set(map(salting_of, edit.credentials)):
         raise CorgiError("invalid-argument", f"the password of {user.name!r} was changed meanwhile; try again")
-    return _with_user(directory, replace(user, credentials=edit.credentials, old_credentials=user.credentials))
+    rotated = replace(user, credentials=edit.credentials, old_credentials=user.credentials, old_until_ms=0)
+    return _with_user(directory, rotated)
+
+
+def _with_aged_passwords(directory: Directory, now_ms: int) -> Directory:
+    """Give each old password its expiry, and drop those that have reached it."""
+    aged = {}
+    for name, user in directory.users.items():
+        if user.old_credentials and not user.old_until_ms:
+            aged[name] = replace(user, old_until_ms=now_ms + limits.OLD_PASSWORD_MS)
+        elif user.old_until_ms and (user.old_until_ms <= now_ms or not user.old_credentials):
+            aged[name] = replace(user, old_credentials=(), old_until_ms=0)
+    return replace(directory, users={**directory.users, **aged}) if aged else directory
 
 
 def _drop_old_password(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
@@ -420,6 +446,16 @@ def _revoke_token(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
     return replace(directory, tokens={key: token for key, token in directory.tokens.items() if key not in gone})
 
 
+def _confirm_tokens(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    """Confirm the restored tokens of a user, or of all."""
+    confirmed = {
+        key: replace(token, unconfirmed=False)
+        for key, token in directory.tokens.items()
+        if token.unconfirmed and edit.user in ("", token.user)
+    }
+    return replace(directory, tokens={**directory.tokens, **confirmed}) if confirmed else directory
+
+
 _EDITS: dict[str, Callable[[Directory, Edit, int], Directory]] = {
     "add-user": _add_user,
     "update-user": _update_user,
@@ -433,4 +469,5 @@ _EDITS: dict[str, Callable[[Directory, Edit, int], Directory]] = {
     "end-sessions": _end_sessions,
     "rotate-password": _rotate_password,
     "drop-old-password": _drop_old_password,
+    "confirm-tokens": _confirm_tokens,
 }

@@ -13,7 +13,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from corgi.base.directory import Directory, UserRecord
+from corgi.base.directory import Directory, TokenRecord, UserRecord
 from corgi.state.blocks import ChunkColumns
 from corgi.state.cursors import NO_RESET
 from corgi.state.dedup import DedupIds
@@ -110,7 +110,9 @@ def _plain(thing: object) -> object:
 
 def _as_released(thing: object) -> object:
     """Omit the unused fields of feature levels from 7 on, so that a record has the fingerprint that it had before."""
-    if isinstance(thing, UserRecord) and not thing.old_credentials:
+    if isinstance(thing, UserRecord) and not thing.old_until_ms:
+        return msgspec.structs.astuple(thing)[: -1 if thing.old_credentials else -2]
+    if isinstance(thing, TokenRecord) and not thing.unconfirmed:
         return msgspec.structs.astuple(thing)[:-1]
     if isinstance(thing, Schedule) and not (thing.generation or thing.phase or thing.origin):
         fields, owner = thing.stored_fields()[:-1], thing.owner

@@ -137,7 +137,8 @@ class Timers:
             self._outgoing.check(now)
         self._election.leadership.check(now)
         self._membership.levels.advance(now)
-        if users.authority.callers or users.authority.timers or users.copy.awaited:
+        authority = users.authority
+        if authority.callers or authority.timers or users.copy.awaited or authority.policy.old_passwords:
             self._users_scope.run(users.tick, now)  # also during a backoff, so that tokens expire
         if self._ctx.spread:
             self._membership.announcements.advance(now)

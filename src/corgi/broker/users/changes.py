@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from math import ceil
+from math import ceil, inf
 
 from msgspec.structs import replace
 
@@ -37,12 +37,13 @@ from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.audit_budget import AuditBudget
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.state.directory import ROTATION_ACTIONS, Change, changed, encode_change
+from corgi.state.directory import Change, changed, encode_change, feature_of
 from corgi.state.outcomes import Outcome
 
 META_GROUP = GroupId(0)
 SPREAD_S = 1.0
 SUBMIT_S = 10.0
+AGING_RETRY_S = 60.0
 EDITS_MAX = 1_000
 TOKEN_EDITS_MAX = 10  # any user may make them, and each takes a pass over all tokens on every replica
 LIFETIME_MS_MAX = 10 * 366 * 86_400_000
@@ -61,33 +62,50 @@ class Changes:
         self._copy = copy
         self._budget = AuditBudget()
         self._seeding: Future[None] | None = None
+        self._ages_at = -inf
 
     def submit(self, caller: Caller, request: str, edits: Sequence[Edit], timeout_s: float) -> Future[list[Edit]]:
         """Apply edits atomically. The future has them as submitted. If this raises CorgiError, nothing was changed."""
         check_range("number of edits", len(edits), 1, EDITS_MAX)
-        check_range("number of token edits", sum(edit.token is not None for edit in edits), 0, TOKEN_EDITS_MAX)
+        check_range("number of token edits", sum("token" in edit.action for edit in edits), 0, TOKEN_EDITS_MAX)
         if not all(self._is_own_token(caller, edit) for edit in edits):
             self.authorize(caller, request)
         edits = [self._completed(caller, edit) for edit in edits]
         for edit in edits:
             self.validate(edit)
             self._check_lockouts(edit)
+        level = self._host.groups[META_GROUP].level
+        if level >= levels.OWNERS:
+            ended = [Edit("end-sessions", edit.user) for edit in edits if self._replaces_password(edit)]
+            edits += [edit for edit in ended if edit not in edits]
         # An inbox creates tokens all day. They grant nothing new, and would push real changes out of the audit log.
         audited = [edit for edit in edits if not (edit.token and edit.token.topic and self._is_own_token(caller, edit))]
         users = self._authority.directory.users
         owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
         all_edits = (*owners, *edits, *self._kept_lockouts(edits))  # ``owners`` fail if one was just removed
         change = Change(all_edits, keep_admin=self._needs_admin())
-        level = self._host.groups[META_GROUP].level
-        if any(edit.action == "end-sessions" for edit in edits):
-            self._host.require_level(level, levels.OWNERS, "ending sessions")
-        if any(edit.action in ROTATION_ACTIONS for edit in edits):
-            self._host.require_level(level, levels.OLD_PASSWORDS, "keeping an old password")
+        for feature, needed in filter(None, map(feature_of, edits)):
+            self._host.require_level(level, needed, feature)
+        if any(edit.action == "confirm-tokens" for edit in edits):
+            self._check_confirmable(level)
         if level >= levels.OWNERS:
             change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         self._check_administrator(change, level)
         written = self._submit(caller, change, list(map(entry_of, audited)), timeout_s)
         return self._host.driver.start(self._complete(caller, edits, written, has_owners=level >= levels.OWNERS))
+
+    def _check_confirmable(self, level: levels.Level) -> None:
+        """A restored cluster may begin at the level of its backup, but all its nodes know unconfirmed tokens."""
+        if not any(token.unconfirmed for token in self._authority.directory.tokens.values()):
+            self._host.require_level(level, levels.CONFIRMED_TOKENS, "confirming tokens")
+
+    def _replaces_password(self, edit: Edit) -> bool:
+        """Return whether an edit is a change of password. Kafka's clients may also add one for another mechanism."""
+        if edit.action != "put-credential":
+            return edit.action == "update-user" and bool(edit.credentials)
+        user = self._authority.directory.users.get(edit.user)
+        others = set() if user is None else set(user.credentials) - set(edit.credentials)
+        return not set(map(mechanism_of, others)).isdisjoint(map(mechanism_of, edit.credentials))
 
     def _check_administrator(self, change: Change, level: levels.Level) -> None:
         """Refuse a change that leaves only administrators who cannot log in.
@@ -210,6 +228,17 @@ class Changes:
             entry = ("add-user", admin.name, "the first administrator")
             self._seeding = self._submit(None, Change(), [entry], SUBMIT_S)
 
+    def age_passwords(self, now: float) -> None:
+        """Submit an empty change if an old password lacks its expiry or has reached it. Every replica applies that."""
+        meta, expiries = self._host.groups[META_GROUP], self._authority.policy.old_passwords
+        if now < self._ages_at or not meta.replica.leading or meta.level < levels.EXPIRING_PASSWORDS:
+            return
+        self._ages_at = now + AGING_RETRY_S
+        now_ms = self._host.timekeeper.bounds_ms()[0]
+        if due := [name for name, until_ms in expiries.items() if until_ms <= now_ms]:
+            entries = [("drop-old-password", name, "it has expired") for name in due if expiries[name]]
+            self._submit(None, Change(), entries[:EDITS_MAX], SUBMIT_S)
+
     def authorize(self, caller: Caller, request: str) -> None:
         """Raise CorgiError "permission-denied" unless the caller may manage users."""
         if not caller.permits(request, Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
@@ -226,6 +255,10 @@ class Changes:
         for rule in edit.rules:
             _validate_rule(rule)
         if edit.action in ("grant", "revoke"):
+            return
+        if edit.action == "confirm-tokens":
+            if edit.user not in ("", ANONYMOUS) and edit.user not in self._authority.policy.users:
+                raise CorgiError("unknown-user", f"there is no user {edit.user[:TEXT_BYTES_MAX]!r}")
             return
         check_user_name(edit.user)
         if edit.user in self._authority.policy.file_users:
@@ -280,7 +313,9 @@ class Changes:
         check_range("token's lifetime in ms", token.expires_ms, 1, LIFETIME_MS_MAX)
         expires_ms = required(self._host.timekeeper.date_ms()) + token.expires_ms
         parent = caller.principal.token
-        token = replace(token, user=token.user or caller.principal.user, expires_ms=expires_ms, parent=b"")
+        token = replace(
+            token, user=token.user or caller.principal.user, expires_ms=expires_ms, parent=b"", unconfirmed=False
+        )
         if parent is not None and not caller.has(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
             token = replace(token, expires_ms=min(expires_ms, parent.expires_ms), parent=parent.id)
         return replace(edit, token=token)

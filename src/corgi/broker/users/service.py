@@ -170,6 +170,8 @@ class Users(Service):
             self.authority.advance(now)
         if self.copy.awaited:
             self.copy.advance(now)
+        if self.authority.policy.old_passwords:
+            self.changes.age_passwords(now)
 
     def _changed(self) -> None:
         self.authority.directory_changed(self.copy.directory)

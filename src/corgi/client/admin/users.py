@@ -97,7 +97,10 @@ class UserInfo(msgspec.Struct, frozen=True):
 
 
 class TokenInfo(msgspec.Struct, frozen=True):
-    """A token without its secret. ``topic``, ``key`` and ``group`` are None unless it is restricted to one queue."""
+    """A token without its secret. ``topic``, ``key`` and ``group`` are None unless it is restricted to one queue.
+
+    ``unconfirmed`` is set for a token from a restored backup, which is refused until ``mq.tokens.confirm``.
+    """
 
     id: str
     user: str
@@ -106,6 +109,7 @@ class TokenInfo(msgspec.Struct, frozen=True):
     key: bytes | None
     group: str | None
     description: str
+    unconfirmed: bool
 
 
 class Token(TokenInfo, frozen=True):
@@ -264,17 +268,16 @@ class Users:
         return await self.describe(name)
 
     @write_call
-    async def set_password(
-        self, name: str, password: str, *, end_sessions: bool = False, keep_old: bool = False
-    ) -> None:
-        """Replace a user's password.
+    async def set_password(self, name: str, password: str, *, keep_old: bool = False) -> None:
+        """Replace a user's password, revoke its tokens and close its connections.
+
+        If the user is the caller, this client continues with the new password.
 
         Args:
             name: The user.
             password: The new password.
-            end_sessions: Also revoke the user's tokens and close its connections, so that its clients must log in
-                again. If the user is the caller, this client continues with the new password. Needs feature level 4.
-            keep_old: Also accept the current password, until `drop_old_password`. Needs feature level 9.
+            keep_old: Rotate without an interruption. Tokens and connections stay, and the current password is also
+                accepted for 7 days, or until `drop_old_password`. Needs feature level 9.
 
         Raises:
             CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using, or
@@ -283,13 +286,12 @@ class Users:
         if keep_old:
             edits = [Edit("rotate-password", name, await _credentials(password, await self._saltings(_name(name))))]
         else:
-            edits = [Edit("update-user", _name(name), await _credentials(password))]
-        edits += [Edit("end-sessions", name)] if end_sessions else []
+            edits = [Edit("update-user", _name(name), await _credentials(password)), Edit("end-sessions", name)]
         credentials = self._shell.core.credentials
         before = credentials.options
-        if end_sessions and credentials.user == name:
+        if not keep_old and credentials.user == name:
             if before.token:
-                text = f"ending the sessions of {name!r} would revoke the token of this client"
+                text = f"changing the password of {name!r} would revoke the token of this client"
                 raise CorgiError("invalid-argument", text, hint="log in with a password or a certificate")
             credentials.options = dataclasses.replace(before, password=password) if before.user else before
         try:
@@ -501,6 +503,18 @@ class Tokens:
         edit = Edit("revoke-token", token=TokenRecord(digest, "", 0))
         await _change(self._shell, edit, ok_if_repeated="unknown-token")
 
+    @write_call
+    async def confirm(self, user: str | None = None) -> None:
+        """Accept the tokens of a restored backup. First revoke those that were revoked after it was taken.
+
+        Args:
+            user: Confirm only this user's tokens.
+
+        Raises:
+            CorgiError: "unknown-user"; "permission-denied" without the permission to alter the cluster.
+        """
+        await _change(self._shell, Edit("confirm-tokens", "" if user is None else _name(user)))
+
 
 async def whoami(shell: Shell) -> Identity:
     """See ``Corgi.whoami``."""
@@ -615,4 +629,4 @@ def _shown(user: str, admin: bool, records: Sequence[RuleRecord]) -> tuple[tuple
 
 def _token(record: TokenRecord) -> TokenInfo:
     scope = (record.topic or None, record.key or None, record.group or None)
-    return TokenInfo(record.id.hex(), record.user, record.expires_ms, *scope, record.description)
+    return TokenInfo(record.id.hex(), record.user, record.expires_ms, *scope, record.description, record.unconfirmed)

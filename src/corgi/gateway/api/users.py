@@ -63,16 +63,14 @@ class NewUser(Roles, kw_only=True):
 
 
 class NewPassword(msgspec.Struct, forbid_unknown_fields=True):
-    """A password change.
+    """A password change. Without `keep_old`, it revokes the user's tokens and closes its connections.
 
     Attributes:
         password: The new password.
-        end_sessions: Also revoke the user's tokens, and close its connections.
-        keep_old: Also accept the current password, until it is dropped.
+        keep_old: Also accept the current password for 7 days, or until it is dropped.
     """
 
     password: str
-    end_sessions: bool = False
     keep_old: bool = False
 
 
@@ -127,6 +125,7 @@ class IssuedToken(msgspec.Struct, omit_defaults=True):
         secret: The value for the `Authorization` header. It is returned only when the token is created.
         access_key_id: The AWS access key ID, if the token was just created with `sqs`.
         secret_access_key: The secret of that access key.
+        unconfirmed: It is from a restored backup, and is refused until `corgi token confirm`.
     """
 
     id: str
@@ -140,6 +139,7 @@ class IssuedToken(msgspec.Struct, omit_defaults=True):
     secret: str | None = None
     access_key_id: str | None = None
     secret_access_key: str | None = None
+    unconfirmed: bool = False
 
 
 class Login(msgspec.Struct):
@@ -202,7 +202,7 @@ async def revoke_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> Use
 @put("/users/{user:str}/password", status_code=204)
 async def set_password(mq: Client, user: UserPath, data: JSONBody[NewPassword]) -> None:
     """Change a password"""
-    await mq.users.set_password(user, data.password, end_sessions=data.end_sessions, keep_old=data.keep_old)
+    await mq.users.set_password(user, data.password, keep_old=data.keep_old)
 
 
 @delete("/users/{user:str}/old-password")
@@ -293,8 +293,9 @@ def _roles(roles: Roles) -> dict[str, Any]:
 def _issued(token: TokenInfo, secret: str | None = None) -> IssuedToken:
     text, encoded = text_or_base64(token.key)
     return IssuedToken(
-        token.id, token.user, token.expires_ms, token.description, token.topic, token.group, text, encoded, secret
-    )
+        token.id, token.user, token.expires_ms, token.description, token.topic, token.group, text, encoded, secret,
+        unconfirmed=token.unconfirmed,
+    )  # fmt: skip
 
 
 HANDLERS = (

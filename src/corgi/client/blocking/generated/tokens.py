@@ -33,9 +33,9 @@ class Tokens:
             user: The owner; by default the caller. Another user needs the permission to alter the cluster.
             expires: The lifetime, at most ten years. Without that permission, a token that is created with a token
                 expires with it, and is revoked with it.
-            topic: With ``key``, restricts the token to consuming that one queue.
+            topic: With ``key`` and ``group``, restricts the token to consuming that one queue.
             key: The queue's key, at most 255 bytes.
-            group: Restricts it further to this consumer group.
+            group: The consumer group in which it consumes the queue.
             description: A note for ``list``.
 
         Raises:
@@ -54,3 +54,14 @@ class Tokens:
     def revoke(self, token_id: str) -> None:
         """Revoke a token by its id, and close its connections. Raises CorgiError "unknown-token"."""
         self._thread.call(lambda: self._tokens.revoke(token_id))
+
+    def confirm(self, user: str | None = None) -> None:
+        """Accept the tokens of a restored backup. First revoke those that were revoked after it was taken.
+
+        Args:
+            user: Confirm only this user's tokens.
+
+        Raises:
+            CorgiError: "unknown-user"; "permission-denied" without the permission to alter the cluster.
+        """
+        self._thread.call(lambda: self._tokens.confirm(user))

@@ -67,23 +67,22 @@ class Users:
         """
         return self._thread.call(lambda: self._users.revoke(name, **revoked))
 
-    def set_password(self, name: str, password: str, *, end_sessions: bool = False, keep_old: bool = False) -> None:
-        """Replace a user's password.
+    def set_password(self, name: str, password: str, *, keep_old: bool = False) -> None:
+        """Replace a user's password, revoke its tokens and close its connections.
+
+        If the user is the caller, this client continues with the new password.
 
         Args:
             name: The user.
             password: The new password.
-            end_sessions: Also revoke the user's tokens and close its connections, so that its clients must log in
-                again. If the user is the caller, this client continues with the new password. Needs feature level 4.
-            keep_old: Also accept the current password, until `drop_old_password`. Needs feature level 9.
+            keep_old: Rotate without an interruption. Tokens and connections stay, and the current password is also
+                accepted for 7 days, or until `drop_old_password`. Needs feature level 9.
 
         Raises:
             CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using, or
                 with `keep_old` if the user already has an old password.
         """
-        self._thread.call(
-            lambda: self._users.set_password(name, password, end_sessions=end_sessions, keep_old=keep_old)
-        )
+        self._thread.call(lambda: self._users.set_password(name, password, keep_old=keep_old))
 
     def drop_old_password(self, name: str) -> None:
         """Stop accepting the password that `set_password` has kept, if there is one. Open connections stay.
