@@ -159,6 +159,8 @@ OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 EXPIRING_PASSWORDS = Level(11)  # an old password expires
 PROMISED_RESETS = Level(11)  # a reset that has begun in a topic is completed although that is frozen
 CONFIRMED_TOKENS = Level(11)  # an operator can confirm the tokens of a restored backup
+AWAITED_WORKERS = Level(11)  # cleanup commands in a topic of the kind "tasks" are checked against every started group
+SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue workers and subscribers in a partition
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
