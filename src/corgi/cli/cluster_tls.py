@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -157,6 +158,8 @@ def client(
         if not folder.is_in_kubernetes:
             run(update_addresses())
     except CorgiError as error:
+        if error.code == "wrong-cluster":
+            raise
         say(printable(f"warning: cannot ask for the nodes, so the profile lists {folder.servers}: {error.message}"))
     profile = folder.issue_client(name, lifetime)
     print_value(output, {"profile": str(profile)}, profile)
@@ -288,8 +291,12 @@ async def node_addresses(mq: Corgi) -> dict[int, str]:
 
 def open_cluster_folder(path: Path) -> ClusterFolder:
     """Open the operator's folder. The import is deferred because ``cryptography`` loads slowly."""
-    from corgi.server.cluster_folder import ClusterFolder
+    from corgi.server.cluster_folder import ClusterFolder, other_cluster_folders
 
+    is_default = path is FOLDER  # an equal path that was given with --ca is another object
+    if is_default and (others := other_cluster_folders(path, os.environ.get("CORGI_PROFILE", ""))):
+        what = f"{others[0]} has the CA of another cluster than {path}, and no --ca says which is meant"
+        raise CorgiError("invalid-argument", what, hint=f"add --ca {others[0]} or --ca {path}")
     return ClusterFolder(path)
 
 

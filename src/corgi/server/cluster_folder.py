@@ -51,6 +51,16 @@ class Issued(NamedTuple):
     expires: datetime
 
 
+def other_cluster_folders(path: Path, profile: str) -> list[Path]:
+    """Return the folders of other clusters that an operator may mean instead of ``path``, as after a restore.
+
+    A profile within a cluster's folder selects that one. Otherwise any folder beside ``path`` may be meant.
+    """
+    selected = [one for one in Path(profile).parents[:2] if os.path.isfile(one / _CA / _SITE)]
+    found = selected or sorted(site.parents[1] for site in path.parent.glob(f"*/{_CA}/{_SITE}"))
+    return [one for one in found if one.resolve() != path.resolve()]
+
+
 class ClusterFolder:
     """Opens an existing folder. All methods raise CorgiError "invalid-argument" or "invalid-configuration"."""
 
