@@ -7,6 +7,8 @@ from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
+from corgi.backup.archive import Archive
+from corgi.backup.stores import FolderStore
 from corgi.broker.backup.barriers import CutBarriers
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually
@@ -66,7 +68,7 @@ async def test_backup_has_the_schedules_and_pauses(tmp_path, nodes):
                 await mq.run(handle, "fast", group="workers", stop=stop)
 
 
-async def test_backup_omits_a_memory_group_that_fails_the_cut(tmp_path, monkeypatch):
+async def test_backup_without_a_memory_group_is_incomplete(tmp_path, monkeypatch):
     def begin(barriers, sender, message, group):
         return not barriers._ctx.options.is_memory(group.id) and real_begin(barriers, sender, message, group)
 
@@ -74,7 +76,12 @@ async def test_backup_omits_a_memory_group_that_fails_the_cut(tmp_path, monkeypa
     monkeypatch.setattr(CutBarriers, "_begin", begin)
     async with Broker(groups=1) as broker, corgi.connect(broker.servers, request_timeout=PATIENCE_S) as mq:
         await mq.topics.create("fast", durability="memory")
-        assert "lacks the schedules" in await command("backup", tmp_path / "backup", "--cluster", broker.servers)
+        take = ["backup", str(tmp_path / "backup"), "--cluster", broker.servers]
+        with pytest.raises(AssertionError, match="backup-incomplete"):
+            await command(*take)
+        assert "lacks the schedules" in await command(*take, "--allow-incomplete")
+    backups = Archive(FolderStore(str(tmp_path / "backup"))).listing().backups
+    assert [backup.complete for backup in backups] == [False, False]
 
 
 async def ignore(_message):

@@ -86,7 +86,10 @@ class GroupBackup(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """A finished backup. ``size`` is the bytes that a restore reads, and ``uploaded`` the part that it added."""
+    """A finished backup. ``size`` is the bytes that a restore reads, and ``uploaded`` the part that it added.
+
+    ``unavailable`` has the memory groups that it lacks although they had topics, and so may have had schedules.
+    """
 
     cut: int
     time_ms: Annotated[int, Meta(ge=0, le=2**43)]
@@ -97,6 +100,7 @@ class Manifest(msgspec.Struct, frozen=True):
     size: _Count
     uploaded: _Count
     parts: Annotated[tuple[GroupBackup, ...], Meta(min_length=1)]
+    unavailable: tuple[GroupId, ...] = ()
 
     @property
     def omitted_objects(self) -> int:
@@ -112,7 +116,7 @@ class Manifest(msgspec.Struct, frozen=True):
     @property
     def complete(self) -> bool:
         """Whether the backup has everything that the cluster had not lost."""
-        return not self.omitted_objects
+        return not (self.omitted_objects or self.unavailable)
 
     @property
     def id(self) -> str:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
 from corgi.backup import layout, memory_groups
@@ -22,7 +22,7 @@ from corgi.backup.source import Cut
 from corgi.backup.stores import Store
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Slot
+from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
 from corgi.client.transport.shell import Shell
@@ -33,6 +33,7 @@ PACK_BYTES = 16 * MIB
 REUSED_SHARE = 0.25  # a pack with a smaller live share is uploaded again, so that pruning can delete it
 GROUPS_AT_ONCE = 4
 CUTS_MAX = 5
+MEMORY_CUTS_MAX = 2  # a node omits the memory groups from a cut that has failed several times
 OUTAGE_S = 45.0  # how long a backup waits for the nodes' object store
 OUTAGE_POLL_S = 1.0
 
@@ -71,6 +72,7 @@ class Upload:
         full: Reuse nothing from earlier runs.
         verify: Download each pack before reusing it, and check its checksum. Otherwise only its size is checked.
         allow_incomplete: Omit the objects that the nodes cannot read for OUTAGE_S, instead of failing.
+        memory: The memory groups that have topics. If the cut lacks one, the backup is marked as incomplete.
         pause_ms: The longest pause of writes per attempt at a cut.
         report: Called with ``progress`` whenever it changes.
     """
@@ -83,6 +85,7 @@ class Upload:
         full: bool = False,
         verify: bool = True,
         allow_incomplete: bool = False,
+        memory: Collection[GroupId] = (),
         pause_ms: int = PAUSE_MS,
         report: Callable[[Progress], None] = lambda _: None,
     ) -> None:
@@ -92,6 +95,7 @@ class Upload:
         self._verify = verify
         self._allow_incomplete = allow_incomplete
         self._intact: set[Stored] = set()  # packs that this run has written or verified
+        self._memory = frozenset(memory)
         self._pause_ms = pause_ms
         self._report = report
         self._own_cuts: set[int] = set()
@@ -108,7 +112,8 @@ class Upload:
             self.progress.paused_ms = max(self.progress.paused_ms, cut.taken.paused_us / 1000)
             keeping = asyncio.create_task(cut.keep())
             try:
-                return await self._copy(cut, earlier)
+                if not self._unavailable(cut) or self.progress.cuts >= MEMORY_CUTS_MAX:
+                    return await self._copy(cut, earlier)
             except ExceptionGroup as errors:
                 error = errors.exceptions[0]
                 interrupted = isinstance(error, CorgiError) and error.code == "backup-interrupted"
@@ -117,6 +122,12 @@ class Upload:
             finally:
                 keeping.cancel()
                 await cut.release()
+
+    def _unavailable(self, cut: Cut) -> tuple[GroupId, ...]:
+        """Return the memory groups with topics that a cut lacks, unless the cluster cannot include any."""
+        if self._shell.core.routing.level < levels.MEMORY_CUTS:
+            return ()
+        return tuple(sorted(self._memory.difference([part.group for part in cut.taken.parts])))
 
     async def _copy(self, cut: Cut, earlier: list[Manifest]) -> Manifest:
         sizes = await asyncio.to_thread(self._store.sizes, layout.GROUPS)
@@ -286,6 +297,7 @@ class Upload:
                 )
                 for plan in plans
             ),
+            unavailable=self._unavailable(cut),
         )
         self._store.put(layout.manifest_name(manifest.id), layout.encode_manifest(manifest))
         return manifest

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
@@ -67,8 +68,8 @@ def take(
     no_verify
         Reuse stored data without downloading it to check its checksums. Run corgi backup verify regularly instead.
     allow_incomplete
-        Omit old messages that cannot be read from object storage, instead of failing. The backup is marked as
-        incomplete, and never displaces a complete one.
+        Omit old messages that cannot be read from object storage, and the schedules of unavailable memory topics,
+        instead of failing. The backup is marked as incomplete, and never displaces a complete one.
     max_pause
         The longest pause of writes in milliseconds, up to 5,000. Raise it for clusters that span regions.
     """
@@ -99,6 +100,7 @@ def take(
                     full=full,
                     verify=not no_verify,
                     allow_incomplete=allow_incomplete,
+                    memory={GroupId(part.group) for one in in_memory for part in one.partitions},
                     pause_ms=max_pause,
                     report=report,
                 )
@@ -110,6 +112,10 @@ def take(
 
     manifest, progress = run(work(), until_terminated=True)
     _warn_of_lost(manifest)
+    if manifest.unavailable and not allow_incomplete:
+        what = f"the backup {manifest.id} is stored, but incomplete, because a memory topic was unavailable"
+        hint = "see: corgi status; on a slow cluster, raise --max-pause; to accept this, add --allow-incomplete"
+        raise CorgiError("backup-incomplete", what, hint=hint)
     for problem in progress.damaged.values():
         say(f"warning: {problem}; this backup does not need it, but earlier backups that do are damaged")
     if output == "json":
@@ -379,6 +385,8 @@ def _warn_of_memory_topics(lacking: str, names: list[str]) -> None:
 
 
 def _warn_of_lost(manifest: Manifest) -> None:
+    if manifest.unavailable:
+        say("warning: the backup is incomplete: it lacks the schedules and controls of an unavailable memory topic")
     omitted = manifest.omitted_objects
     if omitted:
         say(f"warning: the backup is incomplete: it lacks {plural(omitted, 'object')} of old messages")
