@@ -6,6 +6,7 @@
 from corgi.base.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
+from corgi.client.admin.job_search import was_sent
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages, pause_check
@@ -157,6 +158,7 @@ __all__ = [
     "topic_name",
     "unlocated",
     "was_run_now",
+    "was_sent",
     "with_current_trace",
     "wrap_submits",
     "write_call",

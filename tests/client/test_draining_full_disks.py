@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import re
+from unittest import mock
 
 import pytest
 from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_worker, until
 
 import corgi
 from corgi.base.limits import KIB
+from corgi.contrib.jobs import Connection
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 from corgi.contrib.jobs.results import ResultStore
-from corgi.contrib.jobs.workers import current_task
-from suites.known_issues import expect
+from corgi.contrib.jobs.workers import current_task, publish_task
 
 pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
 
@@ -101,9 +102,14 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
 
 
 @pytest.mark.long
-@pytest.mark.known_issue("retry-waits-behind-a-next-task")
-async def test_waiting_next_step_does_not_delay_its_clients_retries(virtual_cluster):
-    mq, other = await connect(virtual_cluster), await connect(virtual_cluster)
+async def test_waiting_next_step_does_not_delay_its_clients_retries(virtual_cluster, monkeypatch):
+    async def send_retry():
+        current_task.set(mock.Mock(topic="jobs", partition=0, offset=0, cancelled=False, header={"id": b"1"}.get))
+        await publish_task(connection, "jobs", b"retry", headers={"id": b"1"})
+
+    monkeypatch.setattr("corgi.contrib.jobs.connection.may_connect_again", mock.AsyncMock(return_value=False))
+    connection = Connection(virtual_cluster.servers, {})
+    mq, other = await connection.client(), await connect(virtual_cluster)
     await mq.topics.create("jobs", **SETTLED)
     await mq.topics.create("filler", partitions=1)
     await fill(lambda _: mq.publish("filler", JOB))
@@ -112,16 +118,16 @@ async def test_waiting_next_step_does_not_delay_its_clients_retries(virtual_clus
     await mq.publish("jobs", b"earlier retry", headers=retries)
     step = asyncio.create_task(mq.publish("jobs", JOB + b"step", headers=follows, timeout="1h"))
     await asyncio.sleep(1)
-    retry = asyncio.create_task(mq.publish("jobs", b"retry", headers=retries, timeout="1h"))
+    retry = asyncio.create_task(send_retry())
     await other.publish("jobs", b"other client's retry", headers=retries)
     await asyncio.sleep(60)
     assert not step.done()
-    is_retry_stored = retry.done()
+    assert retry.done()
     await mq.topics.delete("filler")
     await asyncio.gather(step, retry)
+    await asyncio.sleep(30)
     values = [message.value.removeprefix(JOB) async for message in mq.replay("jobs")]
     assert sorted(values) == [b""] * steps + [b"earlier retry", b"other client's retry", b"retry", b"step"]
-    expect(is_retry_stored, True)
 
 
 async def test_status_names_the_lag_that_keeps_a_disk_full(virtual_cluster):

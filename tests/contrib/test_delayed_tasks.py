@@ -13,7 +13,6 @@ from corgi.contrib import jobs
 from corgi.contrib.jobs import delays, workers
 from corgi.wire.dedup_messages import PublishOnceReply
 from corgi.wire.delay_messages import PublishLaterReply
-from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(groups=2)]
 
@@ -91,11 +90,14 @@ def may_only_publish(monkeypatch):
     monkeypatch.setattr(corgi.Corgi, "trace", mock.AsyncMock(side_effect=corgi.CorgiError("permission-denied")))
 
 
-async def test_task_for_another_service_is_stored_once_without_a_search(connection, virtual_cluster, may_only_publish):
+async def test_older_node_stores_a_task_for_another_service_once(
+    connection, virtual_cluster, monkeypatch, may_only_publish
+):
+    monkeypatch.setattr(delays, "feature_level", lambda _: 10)
+    monkeypatch.setattr(delays, "was_sent", mock.AsyncMock(side_effect=corgi.CorgiError("permission-denied")))
     await test_task_that_was_published_during_a_partition_is_not_sent_again(connection, virtual_cluster, in_task=True)
 
 
-@pytest.mark.known_issue("long-outage-repeats-a-delayed-task")
 async def test_task_for_another_service_is_stored_once_after_hours(connection, virtual_cluster, may_only_publish):
     (node,) = virtual_cluster.nodes.members
     with first_reply_lost(lambda: virtual_cluster.cut_off(node)) as lost:
@@ -106,10 +108,9 @@ async def test_task_for_another_service_is_stored_once_after_hours(connection, v
         await asyncio.sleep(FORGOTTEN_S)
         virtual_cluster.heal()
         await sending
-    expect(await stored(connection), [b"task"])
+    assert await stored(connection) == [b"task"]
 
 
-@pytest.mark.known_issue("long-outage-repeats-a-delayed-task")
 async def test_task_for_another_service_is_stored_once_without_an_id(
     connection, virtual_cluster, monkeypatch, may_only_publish
 ):
@@ -121,10 +122,11 @@ async def test_task_for_another_service_is_stored_once_without_an_id(
         await asyncio.sleep(FORGOTTEN_S)
         virtual_cluster.heal()
         await sending
-    expect(await stored(connection), [b"task"])
+    assert await stored(connection) == [b"task"]
 
 
 async def test_full_table_of_deduplication_ids_refuses_no_task(connection, monkeypatch, may_only_publish):
+    monkeypatch.setattr(delays, "feature_level", lambda _: 10)
     monkeypatch.setattr("corgi.state.dedup.IDS_MAX", 0)
     await send(connection, in_task=True)
     assert await stored(connection) == [b"task"]

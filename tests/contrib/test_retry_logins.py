@@ -6,10 +6,12 @@ from unittest import mock
 import pytest
 
 import corgi
+from corgi._internal import was_sent
+from corgi.base.origin_headers import SEND_ID
 from corgi.contrib import jobs
 from corgi.contrib.jobs import workers
 from corgi.testing.embedded import Broker
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -47,10 +49,26 @@ async def retry(connection):
     workers.current_task.reset(token)
 
 
+async def await_retries(admin, count):
+    async def are_stored():
+        return [message.value async for message in admin.replay(QUEUE)] == [b"retry"] * count
+
+    await eventually(are_stored)
+
+
+async def test_publisher_may_search_only_for_a_whole_send_id(admin, connection):
+    mq, send_id = await connection.client(), b"0123456789abcdef"
+    await admin.publish(QUEUE, b"task", headers={SEND_ID: send_id})
+    assert await was_sent(mq.topics, QUEUE, send_id, 3600)
+    assert not await was_sent(mq.topics, QUEUE, send_id[::-1], 3600)
+    with pytest.raises(corgi.CorgiError, match="permission-denied"):
+        await was_sent(mq.topics, QUEUE, send_id[:4], 3600)
+
+
 async def test_retry_at_the_connection_quota(admin, connection):
     await admin.users.set_quota("app", connections=1)
     await retry(connection)
-    assert [message.value async for message in admin.replay(QUEUE)] == [b"retry"]
+    await await_retries(admin, 1)
 
 
 async def test_retry_leaves_the_connection_quota_to_other_processes(broker, admin, connection):
@@ -65,4 +83,4 @@ async def test_retries_after_a_change_of_the_password(admin, connection):
     await admin.users.drop_old_password("app")
     for _ in range(2):
         await retry(connection)
-    assert [message.value async for message in admin.replay(QUEUE)] == [b"retry"] * 2
+    await await_retries(admin, 2)

@@ -156,6 +156,7 @@ OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 # Level 10, release 0.10.0
 
 # Level 11, release 0.11.0
+SEARCHED_SENDS = Level(11)  # every node lets a publisher search for a send ID
 EXPIRING_PASSWORDS = Level(11)  # an old password expires
 PROMISED_RESETS = Level(11)  # a reset that has begun in a topic is completed although that is frozen
 CONFIRMED_TOKENS = Level(11)  # an operator can confirm the tokens of a restored backup

@@ -10,6 +10,7 @@ DEDUP_ID = "corgi-dedup-id"
 SCHEDULE = "corgi-schedule"  # the schedule's name
 SCHEDULED_AT = "corgi-scheduled-at"  # the time that the message stands for, in ms since 1970 as decimal text
 SEND_ID = "corgi-send-id"  # identifies one send of a delayed task, so that its sender can find it after an outage
+SEND_ID_CHARACTERS = 16  # random hexadecimal digits
 TIMER = "corgi-timer"  # a timer has held this task, so it is due, whatever time its framework has written into it
 UNIQUE = "corgi-unique"  # the name with which a job was submitted
 

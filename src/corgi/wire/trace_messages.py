@@ -60,6 +60,8 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
 
     With ``finished_by``, only messages that this consumer group has settled are found, except those that still run or
     are recorded to have another ending than ``ending``. Releases before 0.9.0 ignore both fields.
+
+    With ``sent``, a publisher searches for its own send ID, for which Write replaces Read.
     """
 
     TYPE: ClassVar[int] = 60
@@ -76,6 +78,7 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     finished_by: str = ""
     ending: str = ""
+    sent: bool = False
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)

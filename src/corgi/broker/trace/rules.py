@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corgi.auth.access import Operation
+from corgi.base.origin_headers import SEND_ID, SEND_ID_CHARACTERS
 from corgi.broker.access.check import Check
 from corgi.wire import trace_messages as r
 
@@ -12,8 +13,14 @@ _OWN_EVENTS = frozenset({"made"})  # it belongs to the message, although it name
 
 
 def may_find(check: Check, request: r.FindMessages, _payload: memoryview) -> None:
-    """Finished jobs also need Describe on their consumer group, without which their traces omit the endings."""
-    check.topic_id(Operation.READ, request.topic)
+    """Finished jobs also need Describe on their consumer group, without which their traces omit the endings.
+
+    A publisher may search for a whole send ID. It learns only where a message is whose random ID it already knows.
+    """
+    name, value = request.header or ("", b"")
+    is_plain = request.key is None and request.timer is None and not (request.timers or request.finished_by)
+    is_own_send = is_plain and request.sent and name == SEND_ID and len(value) == SEND_ID_CHARACTERS
+    check.topic_id(Operation.WRITE if is_own_send else Operation.READ, request.topic)
     if request.finished_by:
         check.group(Operation.DESCRIBE, request.finished_by)
 

@@ -5,10 +5,16 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from msgspec.structs import replace
+
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import TASK_NAME
+from corgi.base.origin_headers import SEND_ID
+from corgi.client.admin.topics import Topics
 from corgi.client.messages import Message
+from corgi.client.trace.finder import Finder, requests_for
 from corgi.client.trace.traces import Traces
+from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.trace_bounds import FOUND_MAX
 
@@ -29,6 +35,18 @@ def check_task(text: object, argument: str) -> None:
     if not isinstance(text, str) or not 1 <= len(text) <= TASK_CHARACTERS_MAX:
         message = f"{argument} must be text of 1 to {TASK_CHARACTERS_MAX} characters, not {text!r:.100}"
         raise CorgiError("invalid-argument", message)
+
+
+async def was_sent(topics: Topics, topic: str, send_id: bytes, since_s: float) -> bool:
+    """Return whether a topic has a message with this send ID. This needs only the right to publish."""
+    shell = topics._shell
+    route = await route_of(shell, topic)
+    requests = [replace(one, sent=True) for one in requests_for(shell, route, None, (SEND_ID, send_id), since_s, None)]
+    finder = Finder(shell, route, requests, [0], route.partitions)
+    while finder.positions:
+        if await finder.take(1):
+            return True
+    return False
 
 
 async def ids_with_header(shell: Shell, topic: str, name: str, text: str, since: datetime = EVER) -> list[str]:

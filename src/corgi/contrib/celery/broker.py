@@ -276,8 +276,10 @@ class Broker:
         if exchange.endswith(".pidbox") and not routing_key and (revoked := revoked_by(message)):
             await self.revocations.add(mq, revoked)
         if publication.is_retry and not is_delayed(options):
-            connection = await self.client.connection.for_retries()
-            mq = await connection.client()
+            if (second := await self.client.connection.for_retries()) is None:
+                options = options | {"delay": 0}
+            else:
+                mq = await second.client()
         for topic, send in self._destinations(mq, message, headers, options, job):
             await self.publications.send_once(publication, topic, send)
 

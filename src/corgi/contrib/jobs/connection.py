@@ -55,17 +55,18 @@ class Connection(LazyClient):
         self._for_retries: Connection | None = None
         self._sole_client: Corgi | None = None  # a client that must also send the retries
 
-    async def for_retries(self) -> Connection:
-        """Return the connection for the retries of tasks that have no delay: a second one, if possible.
+    async def for_retries(self) -> Connection | None:
+        """Return a second connection for the retries of tasks that have no delay, if possible.
 
         A client stores a partition's messages in order, and a full disk accepts retries for longer than next steps.
         In one client, a retry would wait behind a refused step, and keep its worker from draining the backlog.
 
         A retry must not depend on a second login. The user may have a quota of connections, or a new password.
+        After None, send the retry with a delay of 0. A timer is a request of its own, at the cost of a further write.
         """
         mq = self.current
         if mq is None or mq is self._sole_client:
-            return self
+            return None
         if self._for_retries is not None and self._for_retries.current is not None:
             return self._for_retries
         try:
@@ -77,9 +78,9 @@ class Connection(LazyClient):
         except CorgiError as error:
             logger.debug("a retry is sent without a second client: %s", error)
             if is_transient(error):
-                return self
+                return None
         self._sole_client = mq
-        return self
+        return None
 
     async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
         """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""

@@ -7,8 +7,7 @@ because the cluster forgets a timer soon after it has fired. A task must wait lo
 2. If the task is not there, it sends the same timer again. The cluster recognises an attempt that is newer than the
    search, so a new search precedes each further minute of attempts.
 
-A search needs the right to consume the queue. A task may lack that for another queue than its own, so what it sends
-there also has a deduplication ID.
+A sender that may not consume the queue searches only its messages. It repeats a pending timer, which has no effect.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from contextlib import suppress
 from typing import Any
 
 from corgi import Corgi, CorgiError
-from corgi._internal import has_login, milliseconds, same_timer
+from corgi._internal import feature_level, has_login, milliseconds, same_timer, was_sent
+from corgi.base import levels
 from corgi.base.errors import write_error
 from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 from corgi.base.limits import CLOCK_STEP_MS, REPEAT_S
-from corgi.base.origin_headers import SEND_ID
+from corgi.base.origin_headers import SEND_ID, SEND_ID_CHARACTERS
 
-SEND_ID_BYTES = 8
 SEARCHED_S_MAX = 365 * 86_400
 DEDUP_FOR_S = 3600
 PAUSE_S = 0.2  # between rounds
@@ -75,12 +74,14 @@ class _DelayedSend:
         self._topic = topic
         self._body = body
         self._in_task = in_task
-        self._marker = SEND_ID, secrets.token_hex(SEND_ID_BYTES).encode()
+        self._marker = SEND_ID, secrets.token_hex(SEND_ID_CHARACTERS // 2).encode()
         given = options.get("headers") or ()
         headers = given.items() if isinstance(given, Mapping) else given
         self._options = options | {"headers": [*headers, self._marker]}
         self._dedup: dict[str, Any] = {}
-        if (FOLLOWS, FOLLOWS_ELSEWHERE) in headers and has_login(mq.users):
+        # Until level 11: a node may refuse a publisher's search, so a task for another queue has a deduplication ID.
+        is_searchable = feature_level(mq.topics) >= levels.SEARCHED_SENDS
+        if not is_searchable and (FOLLOWS, FOLLOWS_ELSEWHERE) in headers and has_login(mq.users):
             self._dedup = {"dedup_id": self._marker[1].decode(), "dedup_for": DEDUP_FOR_S}
         self._now = asyncio.get_running_loop().time
         self._started_at = self._now()
@@ -123,6 +124,11 @@ class _DelayedSend:
         try:
             return bool(await self._mq.trace(self._topic, header=self._marker, since=since_s, include_timers=True))
         except CorgiError as error:
-            if error.code == "permission-denied" and self._in_task:
+            if error.code != "permission-denied":
+                raise
+        try:
+            return await was_sent(self._mq.topics, self._topic, self._marker[1], since_s)
+        except CorgiError as error:
+            if error.code == "permission-denied" and self._in_task:  # Until level 11: the node may be an older one
                 return False
             raise

@@ -132,7 +132,10 @@ def _complete_options(connection: Connection, topic: str, options: dict[str, Any
 
 async def _store_task(connection: Connection, topic: str, body: bytes, options: dict[str, Any]) -> None:
     if RETRY_OF in options.get("headers", ()) and not is_delayed(options):
-        connection = await connection.for_retries()
+        if (second := await connection.for_retries()) is None:
+            options = options | {"delay": 0}
+        else:
+            connection = second
     await request(
         connection,
         lambda mq: creating(lambda: _publish(mq, topic, body, **options), lambda: ensure_task_queue(mq, topic)),
