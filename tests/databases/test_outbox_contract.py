@@ -13,6 +13,8 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import corgi
+from corgi.contrib.sqlalchemy import outbox_table
+from corgi.contrib.sqlalchemy.outbox_sql import Statements
 from databases.outbox_kinds import KINDS, Order, Shop
 from databases.sql_servers import ASYNC_DRIVERS, SYNC_DRIVERS, case, run_postgresql
 from effort import CAMPAIGN
@@ -281,6 +283,25 @@ def test_relay_on_a_lagging_replica_discards_nothing(shop, servers, postgresql):
         assert shop.agreed() == ["apple"]
 
 
+@pytest.mark.integration("postgresql")
+def test_only_a_relay_that_knew_the_original_decides_in_its_physical_copy(postgresql):
+    url = postgresql.create_database(PSYCOPG)
+    engine, table = sa.create_engine(url, poolclass=sa.NullPool), outbox_table(sa.MetaData())
+    table.create(engine)
+    production = Statements(engine, table)
+    with engine.connect() as connection:
+        production.ensure_identity(connection)
+        message_id = f"{production.identity(connection)}-1"
+    with run_postgresql(copy_of=postgresql) as server:
+        server.promote()
+        copy = sa.create_engine(url.set(port=server.url.port), poolclass=sa.NullPool)
+        staging = Statements(copy, table)
+        with copy.connect() as connection:
+            staging.ensure_identity(connection)
+            assert not staging.is_abandoned(connection, message_id)
+            assert production.is_abandoned(connection, message_id), "for this relay, it is a failover"
+
+
 @drivers(*(name for name in ASYNC_DRIVERS if name.startswith("postgresql")))
 @pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"] if CAMPAIGN else ["AUTOCOMMIT"])
 async def test_relay_replaces_a_lost_connection(shop, servers, postgresql, level):
@@ -330,5 +351,9 @@ def test_promoted_lagging_replica_loses_and_repeats_no_message(servers, name, po
             shop.observer = promoted = shop.engine(replica.url, poolclass=sa.NullPool)
             order_without_relay(promoted, "new")
             with shop.outbox(promoted):
+                if kind == "prepared":  # no relay has outlived the failover, so an operator discards the lost order
+                    eventually_sync(lambda: not shop.unsent())
+                    [lost] = shop.undecided()
+                    mq.settle(lost, commit=False)
                 shop.drain()
             assert shop.messages() == ["replicated", "new"]

@@ -271,6 +271,7 @@ async def test_deleted_journal_repeats_and_loses_nothing(shop, step):
     async with shop.stopped_at(step):
         await shop.mq.topics.delete(JOURNAL)
         shop.publish("a3")
+        await shop.transact(Statements.confirm)
         await shop.flush()
     async with shop.relaying():
         await asyncio.sleep(25)
@@ -295,14 +296,14 @@ async def test_second_restore_finds_its_claimed_row_sent(shop, forget):
 
 
 @pytest.mark.parametrize("loss", ["expired", "expired before any send", "deleted"])
-async def test_restore_without_the_journal_is_reported(shop, forget, caplog, loss):
+async def test_restore_without_the_journal_waits_for_the_operator(shop, forget, loss):
     if loss != "expired before any send":
         shop.publish("a1")
         await shop.flush()
     shop.publish("a2")
     backup = shop.rows()
     await shop.flush()
-    assert "sent again" not in caplog.text
+    sent = await shop.values()
     if loss == "deleted":
         await shop.mq.topics.delete(JOURNAL)
     else:
@@ -310,11 +311,32 @@ async def test_restore_without_the_journal_is_reported(shop, forget, caplog, los
     await forget()
     shop.fail_over(backup)
     await shop.flush()
-    assert (await shop.status()).unsent == 0
-    assert "rows may be sent again" in caplog.text
+    [error] = (await shop.status()).errors.values()
+    assert ("confirm" in error, await shop.values()) == (True, sent)
+    await shop.transact(Statements.confirm)
+    await shop.flush()
+    assert await shop.values() == [*sent, "a2"]
+    assert {row["token"] for row in shop.rows()} == {0}, "a confirmation is used up"
 
 
-async def test_idle_relay_reports_no_gap_that_the_table_has_passed(shop, forget, caplog):
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_running_relay_follows_a_new_journal_unless_the_table_went_back(shop, forget, is_restored):
+    async with shop.relaying() as running:
+        shop.publish("a1")
+        await running.flush()
+        shop.publish("a2")
+        backup = shop.rows()
+        await running.flush()
+        await shop.mq.topics.delete(JOURNAL)
+        await forget()
+        if is_restored:
+            shop.fail_over(backup)
+        shop.publish("a3")
+        await asyncio.sleep(25)
+    assert await shop.values() == ["a1", "a2", "a3"][: 2 if is_restored else 3]
+
+
+async def test_idle_relay_reports_no_gap_that_the_table_has_passed(shop, forget):
     shop.publish("a1")
     async with shop.relaying() as idle:
         await idle.flush()
@@ -324,7 +346,7 @@ async def test_idle_relay_reports_no_gap_that_the_table_has_passed(shop, forget,
         await shop.flush()
         await forget()
         shop.publish("a3")
-    assert (await shop.values(), "sent again" in caplog.text) == (["a1", "a2", "a3"], False)
+    assert await shop.values() == ["a1", "a2", "a3"]
 
 
 async def test_journal_ignores_the_default_retention(shop):
@@ -364,7 +386,7 @@ async def test_mysql_ends_the_transaction_of_a_paused_relay(shop, monkeypatch):
     with shop.engine.connect() as paused, suppress(sa.exc.OperationalError), shop.table.begin(paused) as table:
         with monkeypatch.context() as patch:
             patch.setattr(statements, "PAUSE_S_MAX", 1)
-            table.apply(ClaimPage(Position(), Position(), []), "", ())
+            table.apply(ClaimPage(Position(), Position(), []), "", (), None)
         await shop.flush()
     assert await shop.values() == ["a1", "a2"]
 

@@ -1,4 +1,4 @@
-"""``python -m corgi.contrib.sqlalchemy``: the status of a stored outbox, or a relay."""
+"""``python -m corgi.contrib.sqlalchemy``: the status of a stored outbox, a relay, or an operator's confirmation."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ def main() -> int:
     """Run the command. Return 1 if the status has refused rows."""
     parser = argparse.ArgumentParser(
         prog="python -m corgi.contrib.sqlalchemy",
-        description="Print the backlog of a stored outbox as JSON, or relay its messages until SIGTERM or Ctrl-C.",
+        description="Print the backlog of a stored outbox as JSON, or relay its messages until SIGTERM or Ctrl-C. "
+        "With confirm, relays send the rows about which the journal no longer knows.",
     )
     url = os.environ.get("DATABASE_URL")
-    parser.add_argument("action", choices=("status", "relay"))
+    parser.add_argument("action", choices=("status", "relay", "confirm"))
     parser.add_argument("--database", default=url, required=not url, help="a URL (default: $DATABASE_URL)")
     parser.add_argument("--producer", required=True, help="the producer name of the outbox")
     parser.add_argument("--table", default=TABLE, help="default: %(default)s")
@@ -36,6 +37,9 @@ def main() -> int:
     if options.action == "relay":
         with outbox:
             wait_for_signal()
+        return 0
+    if options.action == "confirm":
+        outbox._confirm()
         return 0
     status = outbox.status()
     sys.stdout.write(f"{msgspec.json.encode(status).decode()}\n")

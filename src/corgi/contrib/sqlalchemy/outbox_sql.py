@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from weakref import WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 from corgi import CorgiError
-from corgi.contrib.outbox.identity import MYSQL, identity_in, table_identity
+from corgi.contrib.outbox.identity import MYSQL, boot_of, identity_in, is_of_boots, table_identity
 from corgi.contrib.outbox.rows import ID_CHARACTERS_MAX, IDENTITY_ID, ORIGIN_CHARACTERS_MAX, TABLE, Row, identity_row
 from corgi.contrib.sqlalchemy.connections import commits_each_statement, relay_transaction
 from corgi.contrib.sqlalchemy.database import NAME
@@ -19,6 +20,7 @@ _SCHEMA_OF_TABLE = sa.text(
     "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace"
     " WHERE pg_class.oid = CAST(:name AS regclass)"
 )
+_BOOT = "corgi_boot"  # a key of Connection.info
 _begun: WeakSet[sa.RootTransaction] = WeakSet()  # transactions that SQLite had begun before one of their savepoints
 
 
@@ -57,16 +59,20 @@ class Statements:
         self._table = table
         self._stored_at_start = ""
         self._identity_at_start = ""
+        self._boots: set[str] = set()
         if engine.dialect.name == "sqlite" and not sa.event.contains(engine, "savepoint", _note_savepoint):
             sa.event.listen(engine, "savepoint", _note_savepoint)
 
     # In the application's transaction
 
     def identity(self, connection: sa.Connection) -> str:
-        """Return the identity for a new message, without reading the table. On MySQL, a failover changes it."""
-        if connection.dialect.name in MYSQL:
-            return self._identity_from(connection, self._stored_at_start)
-        return self._identity_at_start
+        """Return the identity and the boot for a new message, without reading the table.
+
+        On MySQL, a failover changes the identity too.
+        """
+        is_mysql = connection.dialect.name in MYSQL
+        identity = self._identity_from(connection, self._stored_at_start) if is_mysql else self._identity_at_start
+        return f"{identity}-{self._note_boot(connection)}"
 
     def add(self, connection: sa.Connection, row: Row) -> None:
         """Insert a row. Raises "invalid-argument" unless the relay will see it exactly if the transaction commits."""
@@ -108,6 +114,7 @@ class Statements:
         columns = self._table.c
         wanted = sa.select(*[columns[name] for name in Row._fields]).where(columns.producer == producer)
         with relay_transaction(connection):
+            self._note_boot(connection)
             return [Row(*values) for values in connection.execute(wanted.order_by(columns.id).limit(limit))]
 
     def delete(self, connection: sa.Connection, message_ids: Sequence[str]) -> None:
@@ -118,6 +125,9 @@ class Statements:
         try:
             with relay_transaction(connection):
                 if self._identity_from(connection, self._stored_identity(connection)) != identity_in(message_id):
+                    return False
+                self._note_boot(connection)
+                if not is_of_boots(message_id, self._boots):
                     return False
                 if connection.dialect.name in MYSQL:
                     row = sa.select(self._table.c.id).where(self._table.c.message_id == message_id)
@@ -131,11 +141,16 @@ class Statements:
         return True
 
     def _identity_from(self, connection: sa.Connection, stored: str) -> str:
-        def first_row(query: str) -> Sequence[object]:
-            return connection.exec_driver_sql(query).all()[0]
-
         schema = connection.schema_for_object(self._table)
-        return table_identity(stored, connection.dialect.name, first_row, schema)
+        return table_identity(stored, connection.dialect.name, partial(_first_row, connection), schema)
+
+    def _note_boot(self, connection: sa.Connection) -> str:
+        """Return the boot of a connection's server. Each of the driver's connections is asked once."""
+        if _BOOT not in connection.info:
+            connection.info[_BOOT] = boot_of(connection.dialect.name, partial(_first_row, connection))
+        boot: str = connection.info[_BOOT]
+        self._boots.add(boot)
+        return boot
 
     def _stored_identity(self, connection: sa.Connection) -> str:
         columns = self._table.c
@@ -168,6 +183,10 @@ def qualified(connection: sa.Connection, table: sa.Table) -> sa.Table:
     with relay_transaction(connection):
         schema = connection.execute(_SCHEMA_OF_TABLE, {"name": name}).scalar_one()
     return table.to_metadata(sa.MetaData(), schema=schema)
+
+
+def _first_row(connection: sa.Connection, query: str) -> Sequence[object]:
+    return connection.exec_driver_sql(query).all()[0]
 
 
 def _schemas(source: sa.Engine | sa.Connection) -> object:

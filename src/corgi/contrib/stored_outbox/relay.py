@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,7 +19,7 @@ from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of, retrieve_exception
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.stored_outbox.rows import Lane, first_partition
-from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact
+from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact, Witness
 from corgi.contrib.stored_outbox.statements import RUN_ROWS_MAX, Run, Statements
 
 logger = logging.getLogger("corgi.outbox")
@@ -42,13 +43,21 @@ T = TypeVar("T")
 class Relay:
     """A relay that runs from its creation until ``close``, in one event loop. It logs and retries every failure.
 
+    ``since_ms`` is when its outbox began to insert rows, by default now.
+
     Attributes:
         expected: Set it when a transaction with a row is about to end.
     """
 
     def __init__(
-        self, connection: Connection, transact: Transact, producer: str, ensure_topic: EnsureTopic | None = None
+        self,
+        connection: Connection,
+        transact: Transact,
+        producer: str,
+        ensure_topic: EnsureTopic | None = None,
+        since_ms: int | None = None,
     ) -> None:
+        self._witness = Witness(int(time.time() * 1000) if since_ms is None else since_ms)
         self.expected = asyncio.Event()
         self._connection = connection
         self._transact_now = transact
@@ -92,7 +101,8 @@ class Relay:
         while True:
             try:
                 mq = await self._connection.client()
-                runs = Runs(mq, self._transact, self._producer, await self._transact(Statements.ensure_identity))
+                identity = await self._transact(Statements.ensure_identity)
+                runs = Runs(mq, self._transact, self._producer, identity, self._witness)
                 async with mq.answer(self._producer, partial(self._answer, runs)):
                     await self._poll(mq, runs)
             except Exception as error:  # noqa: BLE001 - of the cluster or of any database driver
@@ -231,9 +241,9 @@ class Relay:
 
 
 async def drain(servers: str, transact: Transact, producer: str, ensure_topic: EnsureTopic | None = None) -> None:
-    """Run a relay until the committed rows are sent or blocked."""
+    """Run a relay until the committed rows are sent or blocked. It is for tests, each of which has a new cluster."""
     if (await transact(Statements.status)).unsent:
-        relay = Relay(Connection(servers, {}), transact, producer, ensure_topic)
+        relay = Relay(Connection(servers, {}), transact, producer, ensure_topic, since_ms=0)
         try:
             await relay.flush()
         finally:

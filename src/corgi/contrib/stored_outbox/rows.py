@@ -8,7 +8,8 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
   deleted, so a relay of release 0.8.0, which cannot record the job's position, never sends the job.
 - ``error``: the last refusal.
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
-- ``journal_offset``: with ``origin``, a producer's ``Position``. It is stored in a row with a negative ``id``.
+- ``journal_offset``: with ``origin``, a producer's ``Position``. It is stored in a row with a negative ``id``, whose
+  ``token`` is 1 from an operator's confirmation until the position moves.
 """
 
 from __future__ import annotations

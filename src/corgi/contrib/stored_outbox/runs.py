@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
+from dataclasses import dataclass, field
 from secrets import token_hex
 from typing import Protocol, TypeVar
 
@@ -24,14 +24,15 @@ from corgi._internal import (
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
 from corgi.contrib.stored_outbox.journal import Journal
-from corgi.contrib.stored_outbox.rows import Claim, Mark, Position, Row, job_tokens
-from corgi.contrib.stored_outbox.statements import Run, Statements
+from corgi.contrib.stored_outbox.rows import Claim, ClaimPage, Mark, Position, Row, job_tokens
+from corgi.contrib.stored_outbox.statements import Applied, Run, Statements
 
 logger = logging.getLogger("corgi.outbox")
 CHECK_MS = 10_000  # until the cluster asks about the batch of a relay that has stopped
-GAP_WARNING = (
-    "the outbox %r lacks a part of its journal, which was deleted or is in another cluster;"
-    " if its database has lost commits in a restore or a failover, rows may be sent again"
+GAP_ERROR = "these rows may have been sent already, because a part of the journal was deleted or is in another cluster"
+GAP_HINT = (
+    "delete the rows that must not be repeated; then run `python -m corgi.contrib.sqlalchemy confirm`,"
+    " or with Django `manage.py corgi_outbox confirm`"
 )
 T = TypeVar("T")
 EnsureTopic = Callable[[Corgi, str, Sequence[Row]], Awaitable[None]]  # makes a topic ready for these rows
@@ -47,10 +48,34 @@ class Transact(Protocol):
     async def __call__(self, work: Callable[[Statements], T], /) -> T: ...
 
 
+@dataclass(slots=True)
+class Witness:
+    """What a relay has seen of its table, also with earlier clients.
+
+    Attributes:
+        since_ms: When it started.
+        position: Where it last left the table.
+    """
+
+    since_ms: int
+    position: Position = field(default_factory=Position)
+
+    def unsent_from_ms(self, page: ClaimPage) -> int | None:
+        """Return from when on the rows are known not to have been sent in a page's gap, or None.
+
+        A gap within a journal shows that the database has lost commits. A new journal, as after the promotion of a
+        standby, does not. The relay then vouches for the rows of its own time, unless the table has gone back.
+        """
+        seen, start = self.position, page.start
+        has_gone_back = bool(seen.journal) and (start.journal != seen.journal or start.offset < seen.offset)
+        return None if has_gone_back or start.journal in ("", page.end.journal) else self.since_ms
+
+
 class Runs:
     """Sends runs through one client. After an exception, the rows are read and sent again."""
 
-    def __init__(self, mq: Corgi, transact: Transact, producer: str, identity: str) -> None:
+    def __init__(self, mq: Corgi, transact: Transact, producer: str, identity: str, witness: Witness) -> None:
+        self._witness = witness
         self._mq = mq
         self._prepared = prepared_messages_of(mq)
         self._transact = transact
@@ -138,14 +163,22 @@ class Runs:
             while True:
                 async with aclosing(self._journal.pages(self._position, last)) as pages:
                     async for page in pages:
-                        applied = await self._transact(partial(Statements.apply, page=page, run_id=run_id, ids=ids))
-                        self._position = applied.position
-                        if page.has_gap and applied.position == page.end:
-                            logger.warning(GAP_WARNING, self._producer)
+                        applied = await self._apply(page, run_id, ids)
                         if applied.position.journal == last.journal and applied.position.offset > last.offset:
+                            self._witness.position = applied.position
                             return applied.is_marked
                         if applied.position != page.end:  # another relay has moved it, or the database has lost commits
                             break
+
+    async def _apply(self, page: ClaimPage, run_id: str, ids: Sequence[int]) -> Applied:
+        """Raises "offset-out-of-range" if the rows wait for an operator."""
+        unsent_from_ms = self._witness.unsent_from_ms(page)
+        applied = await self._transact(lambda table: table.apply(page, run_id, ids, unsent_from_ms))
+        self._position = applied.position
+        if applied.is_blocked:
+            self._journal.identity = None  # so that the next attempts prepare no batches
+            raise CorgiError("offset-out-of-range", GAP_ERROR, hint=GAP_HINT)
+        return applied
 
     async def _commit(self, route: TopicRoute, mark: Mark) -> str | None:
         """Return None, or the code of an error that a repetition would not change."""

@@ -52,10 +52,14 @@ class Run(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """A table's position, and whether a batch had a mark after that was read."""
+    """A table's position, and whether a batch had a mark after that was read.
+
+    ``is_blocked``: the page was not applied, because rows may have been sent in its gap.
+    """
 
     position: Position
     is_marked: bool
+    is_blocked: bool = False
 
 
 Execute = Callable[[str, Mapping[str, object]], Result]  # parameters are written as ":name"
@@ -136,11 +140,16 @@ class Statements:
             return Run(rows, base, Mark(*marks[0]))
         return Run([] if run_id else rows, base, is_last=fitting == len(found) < limit)
 
-    def apply(self, page: ClaimPage, run_id: str, ids: Sequence[int]) -> Applied:
-        """Apply a page if the table is at its start. Then search for a batch's mark, among ``ids`` if there are any."""
+    def apply(self, page: ClaimPage, run_id: str, ids: Sequence[int], unsent_from_ms: int | None) -> Applied:
+        """Apply a page if the table is at its start. Then search for a batch's mark, among ``ids`` if there are any.
+
+        A gap needs ``confirm`` if a row has no mark, unless that row was created at or after ``unsent_from_ms``.
+        """
         self._ensure_row(self._position_id, "")
         position = self._position()
         if position == page.start != page.end:
+            if page.has_gap and self._has_doubtful_rows(unsent_from_ms):
+                return Applied(position, is_marked=False, is_blocked=True)
             for claim in self._relevant(page.claims):
                 self._mark(claim)
             self._move(page.start, page.end)  # last, because SQLite may commit each statement
@@ -150,6 +159,11 @@ class Statements:
         among = f" AND {_among(ids)}" if ids else ""
         marks = self._read(f"SELECT 1 FROM {self._table} WHERE run_id = :run_id{among} LIMIT 1", run_id=run_id)
         return Applied(position, bool(marks))
+
+    def confirm(self) -> None:
+        """Let the next page of the journal be applied even if it has a gap."""
+        self._ensure_row(self._position_id, "")
+        self._write(f"UPDATE {self._by_id} SET token = 1 WHERE id = {self._position_id}")
 
     def unmark(self, mark: Mark) -> None:
         self._write(f"UPDATE {self._table} SET run_id = NULL WHERE run_id = :run_id", run_id=mark.run_id)
@@ -184,9 +198,15 @@ class Statements:
         found = self._read(f"SELECT origin, journal_offset FROM {self._table} WHERE id = {self._position_id}")
         return Position(*found[0]) if found else Position()
 
+    def _has_doubtful_rows(self, unsent_from_ms: int | None) -> bool:
+        if self._read(f"SELECT 1 FROM {self._table} WHERE id = {self._position_id} AND token = 1"):
+            return False
+        older = "" if unsent_from_ms is None else f" AND created_ms < {unsent_from_ms:d}"
+        return bool(self._read(f"SELECT 1 FROM {self._table} WHERE {self._is_own} AND run_id IS NULL{older} LIMIT 1"))
+
     def _move(self, start: Position, end: Position) -> None:
         self._write(
-            f"UPDATE {self._by_id} SET origin = :new, journal_offset = {end.offset:d}"
+            f"UPDATE {self._by_id} SET origin = :new, token = 0, journal_offset = {end.offset:d}"
             f" WHERE id = {self._position_id} AND origin = :old AND journal_offset = {start.offset:d}",
             old=start.journal,
             new=end.journal,

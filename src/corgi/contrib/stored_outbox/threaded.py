@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -29,13 +30,19 @@ class ThreadedRelay:
     """A relay that any thread may call. Its own thread ends when the client is closed."""
 
     def __init__(
-        self, client: ProcessClient, begin: Begin, producer: str, ensure_topic: EnsureTopic | None = None
+        self,
+        client: ProcessClient,
+        begin: Begin,
+        producer: str,
+        ensure_topic: EnsureTopic | None = None,
+        since_ms: int | None = None,
     ) -> None:
+        since_ms = int(time.time() * 1000) if since_ms is None else since_ms  # rows may precede the relay's start
         self._client = client
         self._begin = begin
         self._requests: asyncio.Queue[tuple[Callable[[Statements], Any], asyncio.Future[Any]]] = asyncio.Queue()
         self._relay: Relay | None = None
-        self._new_relay = partial(Relay, client.connection, self._transact, producer, ensure_topic)
+        self._new_relay = partial(Relay, client.connection, self._transact, producer, ensure_topic, since_ms)
         client.post(self._started)  # a commit must not wait for that thread
         threading.Thread(target=self._serve, name="corgi-stored-outbox", daemon=True).start()
 

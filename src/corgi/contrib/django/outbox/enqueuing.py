@@ -78,7 +78,7 @@ class Outbox:
             time.sleep(RETRY_S)
 
     def _prepare(self, drafts: Drafts) -> list[str]:
-        identity = self.statements.identity()
+        identity = f"{self.statements.identity()}-{self.statements.boot()}"
 
         async def draft(mq: Corgi) -> tuple[Corgi, Sequence[Draft], list[Row]]:
             drafted = await drafts(mq)

@@ -12,7 +12,7 @@ from django.db import IntegrityError, OperationalError, connections, transaction
 
 from corgi import CorgiError
 from corgi.contrib.django.outbox.search_path import check_relayed, first_row
-from corgi.contrib.outbox.identity import identity_in, table_identity
+from corgi.contrib.outbox.identity import boot_of, identity_in, is_of_boots, table_identity
 from corgi.contrib.outbox.rows import IDENTITY_ID, TABLE, Row, identity_row
 
 APP = "corgi.contrib.django.outbox"
@@ -38,6 +38,7 @@ class Statements:
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
+        self._boots: set[str] = set()
 
     # In the application's transaction
 
@@ -64,6 +65,16 @@ class Statements:
             transaction.on_commit(partial(_identities.__setitem__, (self.alias, storage), identity), using=self.alias)
         return identity
 
+    def boot(self) -> str:
+        """Return the boot of the database's server. Each of the driver's connections is asked once."""
+        connection = connections[self.alias]
+        asked, boot = getattr(connection, "corgi_boot", (None, ""))
+        if asked is None or asked is not connection.connection:
+            boot = boot_of(connection.vendor, partial(first_row, connection))
+            connection.corgi_boot = connection.connection, boot
+        self._boots.add(boot)
+        return boot
+
     def add(self, rows: Sequence[Row]) -> None:
         for row in rows:  # a bulk insert promises no order
             self._rows.create(**row._asdict())
@@ -84,6 +95,7 @@ class Statements:
 
     def oldest(self, producer: str, limit: int) -> list[Row]:
         with self._transaction():
+            self.boot()
             return _as_rows(self._rows.filter(producer=producer).order_by("id")[:limit])
 
     def delete(self, message_ids: Sequence[str]) -> None:
@@ -96,6 +108,9 @@ class Statements:
                 stored = self._rows.filter(message_id=IDENTITY_ID).values_list("origin", flat=True).first()
                 storage = _storage_of(connections[self.alias])
                 if stored is None or self._identity_from(stored, storage) != identity_in(message_id):
+                    return False
+                self.boot()
+                if not is_of_boots(message_id, self._boots):
                     return False
                 if connections[self.alias].vendor == "mysql":
                     return not self._rows.select_for_update(nowait=True).filter(message_id=message_id)

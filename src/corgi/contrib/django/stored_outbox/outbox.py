@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
@@ -43,6 +44,7 @@ class StoredOutbox:
         self._alias = database
         self._results = results
         self._relays = relays
+        self._since_ms = int(time.time() * 1000)  # its relay starts only after the first row
 
     def add(self, status: Mapping[str, Any], task: Mapping[str, Any], committed: Callable[[], object]) -> None:
         """Insert the rows of a task, in the current transaction or in one of their own."""
@@ -82,13 +84,19 @@ class StoredOutbox:
         key = STORED_APP, self.producer
         with client.shared.setdefault(STORED_APP, threading.RLock()):  # a signal handler may enter again
             if key not in client.shared:
-                client.shared[key] = ThreadedRelay(client, self._begin, self.producer, self._ensure_topic)
+                client.shared[key] = ThreadedRelay(
+                    client, self._begin, self.producer, self._ensure_topic, self._since_ms
+                )
         relay: ThreadedRelay = client.shared[key]
         return relay
 
     def status(self) -> OutboxStatus:
         """Read the backlog, with the calling thread's connection."""
         return self._statements().status()
+
+    def _confirm(self) -> None:
+        with closing(connections[self._alias]), self._begin() as statements:
+            statements.confirm()
 
     async def _drain(self, servers: str) -> None:
         @contextmanager

@@ -1,4 +1,4 @@
-"""``manage.py corgi_outbox``: the status of a stored outbox, or a relay."""
+"""``manage.py corgi_outbox``: the status of a stored outbox, a relay, or an operator's confirmation."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from corgi.contrib.stored_outbox.threaded import wait_for_signal
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Print the backlog of the stored outbox as JSON, or relay its tasks until SIGTERM or Ctrl-C."
+    help = (
+        "Print the backlog of the stored outbox as JSON, or relay its tasks until SIGTERM or Ctrl-C. "
+        "With confirm, relays send the rows about which the journal no longer knows."
+    )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("action", choices=("status", "relay"))
+        parser.add_argument("action", choices=("status", "relay", "confirm"))
         parser.add_argument("--backend", default="default", help="the alias in TASKS (default: %(default)s)")
 
     def handle(self, *_: object, **options: Any) -> None:
@@ -30,6 +33,9 @@ class Command(BaseCommand):  # type: ignore[misc]
         if options["action"] == "relay":
             with closing(outbox.relay()):
                 wait_for_signal()
+            return
+        if options["action"] == "confirm":
+            outbox._confirm()
             return
         self.stdout.write(msgspec.json.encode(status).decode())
         if status.refused:
