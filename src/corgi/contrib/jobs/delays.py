@@ -126,6 +126,9 @@ class _DelayedSend:
         except CorgiError as error:
             if error.code != "permission-denied":
                 raise
+        return await self._is_found_as_publisher(since_s)
+
+    async def _is_found_as_publisher(self, since_s: float) -> bool:
         try:
             return await was_sent(self._mq.topics, self._topic, self._marker[1], since_s)
         except CorgiError as error:

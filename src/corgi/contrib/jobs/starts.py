@@ -124,7 +124,7 @@ class Starts:
             self._acknowledge(start)
         else:
             self._pending += 1
-            self._client.spawn(self._guard(start, start.ended), finish=True)
+            _ = self._client.spawn(self._guard(start, start.ended), finish=True)
 
     async def _guard(self, start: Start, ended: asyncio.Event) -> None:
         task, connection = start.task, self._client.connection
