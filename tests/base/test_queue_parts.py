@@ -79,7 +79,7 @@ def test_every_role_has_a_treatment_and_is_listed(role: PartRole) -> None:
 
 @pytest.mark.parametrize("part", PARTS, ids=lambda part: part.name)
 def test_selection_follows_the_table(part: QueuePart) -> None:
-    selection = Selection("q", "g")
+    selection = Selection("q", "g").with_parts({"q": CONFIG})
     is_selected = selection.has_topic(part.name) or selection.has_offsets(part.name, dead_topic("q", "g"))
     assert is_selected == (TREATMENTS[part.role].selection == "with owner")
 

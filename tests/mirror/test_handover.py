@@ -310,12 +310,14 @@ async def test_users_are_fenced_with_the_last_topic(secured):
     assert "early" in [user.name for user in await secured.target.users.list()]
 
 
-async def test_read_only_login_promotes_with_a_warning(secured):
+async def test_read_only_login_promotes_only_by_force(secured):
     await secured.source.users.add("reader", password=PASSWORD)
     await secured.source.users.grant("reader", consume=["a", "b"])
     secured.login = Login(None, "SCRAM-SHA-512", "reader", PASSWORD)
     async with secured.mirror() as mirror:
-        done = await secured.promote()
+        with pytest.raises(CorgiError, match="only --force accepts"):
+            await secured.promote()
+        done = await secured.promote(force=True, freeze=True)
         await mirror
     assert "cannot freeze a, b (this login lacks AlterConfigs)" in " ".join(done.warnings)
     assert await frozen(secured.source) == []

@@ -195,7 +195,7 @@ async def is_healthy(world) -> bool:
 
 
 @pytest.mark.parametrize("lacking", ["Alter in the source", "Read in the target"])
-async def test_standby_without_rights_to_job_state_is_promoted(standby, lacking):
+async def test_standby_without_rights_to_job_state_is_promoted_only_by_force(standby, lacking):
     world, target = standby
     await allow(world.source, Operation.READ, Operation.DESCRIBE_CONFIGS)
     if lacking == "Read in the target":
@@ -207,8 +207,10 @@ async def test_standby_without_rights_to_job_state_is_promoted(standby, lacking)
         state = await world.state("t")
         assert (state.state, state.protected) == ("stalled", False)
         assert "job state has not been copied" in state.problem
-        done = await world.promote()
-    assert (done.topics, done.problems) == (["t"], [])
+        with pytest.raises(corgi.CorgiError, match="only --force accepts"):
+            await world.promote()
+        done = await world.promote(force=True, freeze=True)
+    assert done.topics == ["t"]
     assert "finished jobs can run again" in done.warnings[-1]
     labels = [key for key in (await target.topics.describe("t")).config if key.startswith("label.")]
     assert labels == ["label.mirror_handover"]
@@ -274,4 +276,4 @@ async def test_retention_that_may_not_be_checked_is_a_warning(standby, monkeypat
     async with world.mirror():
         await world.caught_up("t")
         await world.has_offsets("readers", {0: 0})
-    assert "could not be checked" in " ".join((await world.promote()).warnings)
+    assert "could not be checked" in " ".join((await world.promote(force=True)).warnings)

@@ -1,4 +1,4 @@
-"""A mirror names the parts of a queue that it leaves out, and copies a consumer group's resolved letters."""
+"""A mirror selects the parts of a queue, names the excluded ones, and copies a consumer group's resolved letters."""
 
 import asyncio
 import json
@@ -8,14 +8,15 @@ from functools import partial
 import pytest
 from mirror_fixture import MirrorFixture, committed, false_on_error, two_clusters
 
-from corgi import Verdict
+from corgi import CorgiError, Verdict
 from corgi.cli.main import main
-from corgi.mirror.omitted_parts import promotion_notes, with_part_notes
+from corgi.mirror.omitted_parts import parts_left_behind, with_part_notes
 from corgi.mirror.plan import Selection, pattern
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
 DEAD = "invoices.dead.billing"
+WITHOUT_LETTERS = pattern(["invoices"], [DEAD])
 
 
 @pytest.fixture
@@ -37,20 +38,35 @@ async def protected(world: MirrorFixture, *topics: str) -> None:
     await eventually(partial(false_on_error, check))
 
 
-async def test_omitted_dead_letters_are_named(world: MirrorFixture, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_queue_is_mirrored_and_promoted_with_its_parts(world: MirrorFixture) -> None:
+    await world.source.topics.create("failed", kind="jobs", partitions=1)
+    await world.source.topics.create("mails", kind="jobs", partitions=1, results="1d", redrive_topic="failed")
+    for name in ("invoices.results", "other"):
+        await world.source.topics.create(name, partitions=1)
+    parts = [DEAD, "failed", "mails.batches", "mails.results"]
+    async with world.mirror("invoices|mails"):
+        await protected(world, "invoices", "mails", *parts)
+        assert (await world.promote("invoices", catch_up_s=PATIENCE_S)).topics == ["invoices", DEAD]
+        assert (await world.promote("mails", catch_up_s=PATIENCE_S)).topics == sorted(["mails", *parts[1:]])
+    assert {"invoices.results", "other"}.isdisjoint(await Target(world.target._shell).topics())
+
+
+async def test_excluded_dead_letters_are_named(world: MirrorFixture, capsys: pytest.CaptureFixture[str]) -> None:
     async def command(name: str) -> dict:
         arguments = ["mirror", name, "--output", "json", "--cluster", world.target_broker.servers]
         assert await asyncio.to_thread(main, arguments) == 0
         return json.loads(capsys.readouterr().out)
 
     target = Target(world.target._shell)
-    async with world.mirror("invoices"):
+    async with world.mirror(WITHOUT_LETTERS):
         await protected(world, "invoices")
         await world.heard(DEAD)
         [status] = (await command("status"))["topics"]
     copies = list((await target.topics()).values())
-    without_source = await promotion_notes(target, copies, ["invoices"], None)
-    promotion = await world.promote()
+    without_source = await parts_left_behind(target, copies, ["invoices"], None)
+    with pytest.raises(CorgiError, match=f"{DEAD} were not copied"):
+        await world.promote()
+    promotion = await world.promote(force=True)
     for [note] in (status["notes"], without_source, promotion.notes):
         assert DEAD in note
     assert promotion.problems == []
@@ -73,12 +89,13 @@ async def test_resolved_letters_follow_their_consumer_group(world: MirrorFixture
     assert [letter async for letter in world.target.dead_letters("invoices", group="billing").unresolved()] == []
 
 
-async def test_unpromoted_dead_letters_are_named(world: MirrorFixture) -> None:
+async def test_promotion_without_the_dead_letters_needs_force(world: MirrorFixture) -> None:
     async with world.mirror():
         await protected(world, "invoices", DEAD)
-        [note] = (await world.promote("invoices", catch_up_s=PATIENCE_S)).notes
+        with pytest.raises(CorgiError, match="stays read-only"):
+            await world.promote(WITHOUT_LETTERS, catch_up_s=PATIENCE_S)
+        [note] = (await world.promote(WITHOUT_LETTERS, catch_up_s=PATIENCE_S, force=True)).notes
     assert DEAD in note
-    assert "read-only" in note
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
+ALONE = pattern([TOPIC], [r"jobs\..*"])
 ALL = (TOPIC, "jobs.results", "jobs.batches")
 
 
@@ -81,11 +82,11 @@ async def test_draining_waits_for_a_late_report(monkeypatch):
     assert await freezing._unfinished_work(Freezer(), []) == ["a job"]
 
 
-async def test_status_reports_results_that_are_not_selected(world):
+async def test_status_reports_results_that_are_excluded(world):
     async def is_reported():
         return (await world.state("jobs.results")).state == "missing"
 
-    async with world.mirror(TOPIC):
+    async with world.mirror(ALONE):
         await eventually(partial(false_on_error, is_reported))
     refusal = await error_of(world.promote())
     assert refusal.code == "promotion-refused"
@@ -94,7 +95,7 @@ async def test_status_reports_results_that_are_not_selected(world):
 
 async def test_jobs_are_not_promoted_without_their_results(world):
     await copy_all(world)
-    refusal = await error_of(world.promote(TOPIC))
+    refusal = await error_of(world.promote(ALONE))
     assert refusal.code == "promotion-refused"
     assert "jobs.results" in refusal.message
     assert await frozen_topics(world.source._shell) == []

@@ -9,12 +9,13 @@ from mirror_fixture import false_on_error, two_clusters
 import corgi
 from corgi.cli.main import main
 from corgi.mirror.freezing import Freezing
+from corgi.mirror.plan import pattern
 from results_support import error_of
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
-WITHOUT_STEPS = r"jobs(\.results|\.batches)?"
+WITHOUT_STEPS = pattern(["jobs"], [r"jobs\.steps"])
 
 
 @pytest.fixture

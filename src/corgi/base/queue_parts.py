@@ -50,18 +50,18 @@ class Treatment(NamedTuple):
         rights: Whether the rights on the owner imply rights on the part.
     """
 
-    selection: Literal["by name", "with owner"]
+    selection: Literal["with owner"]
     status: Literal["missing", "note", "nothing"]
     backup: Literal["included"]
     standby: Literal["messages and jobs", "offsets"]
-    promotion: Literal["refuses", "note", "nothing"]
+    promotion: Literal["refuses", "nothing"]
     deletion: Literal["with owner", "kept"]
     patterns: Literal["skipped", "not a topic"]
     rights: Literal["derived", "own"]
 
 
 _COMPANION = Treatment(
-    selection="by name",
+    selection="with owner",
     status="missing",
     backup="included",
     standby="messages and jobs",
@@ -71,11 +71,11 @@ _COMPANION = Treatment(
     rights="derived",
 )
 _LETTERS = Treatment(
-    selection="by name",
+    selection="with owner",
     status="note",
     backup="included",
     standby="messages and jobs",
-    promotion="note",
+    promotion="refuses",
     deletion="kept",
     patterns="skipped",
     rights="derived",
@@ -124,6 +124,14 @@ def parts_of_topic(name: str, config: Mapping[str, str], groups: Iterable[str] =
     return parts
 
 
+def named_parts(name: str, config: Mapping[str, str]) -> list[QueuePart]:
+    """Return the parts whose names need no consumer group, including the end notices of a task framework."""
+    parts, settings = parts_of_topic(name, config), ParsedSettings.of(config)
+    if settings.settling_groups and not settings.ended_topic:
+        parts.append(QueuePart(PartRole.END_NOTICES, part_names.default_ended_topic(name)))
+    return parts
+
+
 def parts_of_group(name: str) -> list[QueuePart]:
     """Return the parts of a consumer group, apart from those that it has in each topic."""
     return [QueuePart(PartRole.BOOKKEEPER, part_names.bookkeeper(name))]
@@ -145,10 +153,7 @@ class ExistingParts:
 
     def of(self, name: str, config: Mapping[str, str]) -> list[QueuePart]:
         """Return the existing parts of a topic with these settings, sorted by name."""
-        parts = parts_of_topic(name, config)
-        settings = ParsedSettings.of(config)
-        if settings.settling_groups and not settings.ended_topic:
-            parts.append(QueuePart(PartRole.END_NOTICES, part_names.default_ended_topic(name)))
+        parts = named_parts(name, config)
         for stem in part_names.stems(name):
             parts += self._by_stem.get(stem, ())
         return sorted([part for part in parts if part.name in self._names], key=lambda part: part.name)

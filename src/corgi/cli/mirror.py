@@ -165,7 +165,7 @@ def run_(
     from_
         Kafka's bootstrap servers, or the corgi:// or corgis:// URL of a Corgi cluster.
     topics
-        A regular expression for whole topic names. It can be repeated. Default: all topics.
+        A regular expression for whole topic names. A queue includes its parts. Repeatable. Default: all topics.
     exclude
         A regular expression for topics to leave out. It can be repeated.
     groups
@@ -217,7 +217,7 @@ def run_(
                 if metrics is not None:
                     watchers.append(stack.enter_context(_metrics(mirror.totals, metrics)))
                 if watchers:
-                    stack.callback(asyncio.create_task(_watch(mq, selection.has_topic, watchers)).cancel)
+                    stack.callback(asyncio.create_task(_watch(mq, mirror.has_topic, watchers)).cancel)
                 await mirror.run()
         return Exit.OK
 
@@ -290,7 +290,7 @@ def promote(
     Parameters
     ----------
     topics
-        A regular expression for whole topic names. It can be repeated. Default: all mirrored topics.
+        A regular expression for whole topic names. A queue includes its parts. Repeatable. Default: all copies.
     exclude
         A regular expression for topics to leave out. It can be repeated.
     force
@@ -447,7 +447,9 @@ def unfreeze(
 
     async def work() -> list[str]:
         async with connected(cluster) as mq:
-            frozen = [info for info in await mirrors.frozen_topics(mq._shell) if wanted.has_topic(info.name)]
+            frozen = await mirrors.frozen_topics(mq._shell)
+            selection = wanted.with_parts({info.name: info.config for info in frozen})
+            frozen = [info for info in frozen if selection.has_topic(info.name)]
             if standby is not None:
                 async with connected(standby) as other:
                     await check_abandoned(frozen, Target(other._shell))

@@ -51,6 +51,7 @@ async def compare_topics(
 ) -> list[Compared]:
     """Compare the promoted topics that ``wanted`` selects with their sources. Raises CorgiError."""
     present = await target.topics()
+    wanted = wanted.with_copied_parts(present)
     by_address: dict[str, list[TopicInfo]] = {}
     for name, info in sorted(present.items()):
         if wanted.has_topic(name) and info.settings.mirror == mirrors.PROMOTED:
@@ -72,6 +73,7 @@ def _without_copy(
     """Return the topics that the mirror would have copied, such as a dead-letter topic from after the promotion."""
     origins = {topic.origin for topic in topics.values()}
     selections = {Selection.of(copy.config) for copy in copies if copy.settings.mirror_origin in origins}
+    selections = {one.with_copied_parts(present) for one in selections}
     return [
         topic
         for name, topic in sorted(topics.items())

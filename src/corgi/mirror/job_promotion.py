@@ -11,7 +11,7 @@ from corgi.base.ids import TopicId
 from corgi.base.job_state import Item, Reclaimed
 from corgi.base.mirrors import Results
 from corgi.mirror.group_labels import own_groups
-from corgi.mirror.job_access import Pair, check_levels, check_own_groups, has_copied_jobs
+from corgi.mirror.job_access import Pair, check_levels, check_own_groups
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.jobs import REFUSALS, JobCopier, Selected
 from corgi.mirror.pace import Pace
@@ -51,10 +51,7 @@ class JobPromotion:
         self._feeds = {lane: source.job_feed(lane) for lane in self._lanes}
 
     async def watch(self) -> bool:
-        """Begin to watch the source. Return False, with a finding, if the job state may not or cannot be copied.
-
-        That is a problem only if a mirror has copied some, because the copy would then have outdated job state.
-        """
+        """Begin to watch the source. Return False, with a problem, if the job state may not or cannot be copied."""
         try:
             await check_levels(self._source, self._target)
             await self._check_target()
@@ -63,8 +60,7 @@ class JobPromotion:
         except CorgiError as error:
             if error.code not in REFUSALS:
                 raise
-            findings = self._problems if await has_copied_jobs(self._target, self._topics) else self._warnings
-            findings.append(f"{JOB_STATE} are not copied: {error.message}")
+            self._problems.append(f"{JOB_STATE} are not copied, which only --force accepts: {error.message}")
             return False
         return True
 

@@ -1,6 +1,6 @@
-"""Notes on the parts of a queue that a mirror's selection leaves out, such as its dead letters (ADR 88).
+"""The parts of a queue that a mirror or a promotion excludes, such as its dead letters (ADR 88).
 
-A note changes no exit code, because the operator may have meant that selection.
+A status only notes them, because the operator may have meant that selection. A planned promotion refuses.
 """
 
 from __future__ import annotations
@@ -40,28 +40,26 @@ def unselected_parts(
     ]
 
 
-async def promotion_notes(
+async def parts_left_behind(
     target: Target, copies: Sequence[TopicInfo], promoted: Iterable[str], listed: Iterable[str] | None
 ) -> list[str]:
-    """Return the notes on the parts that promoting ``copies`` leaves behind. This never raises CorgiError.
+    """Describe the parts that promoting ``copies`` leaves behind. Raises CorgiError.
 
     ``promoted`` names all topics of the promotion. ``listed`` names the source's, or is None if it was not reached.
     """
     if not any(info.settings.follows_jobs for info in copies):
         return []
-    notes = []
-    with contextlib.suppress(CorgiError):
-        present = await target.topics()
-        following = {name for name, info in present.items() if info.settings.is_following}.difference(promoted)
-        for name, part in _noted_parts(copies, following):
-            notes.append(f"{part.name}, with the {part.role.value} of {name}, stays read-only; promote it too")
-        if listed is not None:
-            parts = _noted_parts(copies, listed)
-            notes += [_left_in_source(name, part) for name, part in parts if not _is_copy(part.name, present)]
-        else:
-            possible = _possible_parts(await mirrored_topics(target._shell), present)
-            notes += [_left_in_source(info.name, part) for info in copies for part in possible.get(info.name, ())]
-    return notes
+    present = await target.topics()
+    following = {name for name, info in present.items() if info.settings.is_following}.difference(promoted)
+    found = [
+        f"{part.name}, with the {part.role.value} of {name}, stays read-only; promote it too"
+        for name, part in _noted_parts(copies, following)
+    ]
+    if listed is not None:
+        parts = _noted_parts(copies, listed)
+        return found + [_left_in_source(name, part) for name, part in parts if not _is_copy(part.name, present)]
+    possible = _possible_parts(await mirrored_topics(target._shell), present)
+    return found + [_left_in_source(info.name, part) for info in copies for part in possible.get(info.name, ())]
 
 
 def _noted_parts(copies: Iterable[TopicInfo], names: Iterable[str]) -> list[tuple[str, QueuePart]]:
@@ -70,7 +68,7 @@ def _noted_parts(copies: Iterable[TopicInfo], names: Iterable[str]) -> list[tupl
         (info.name, part)
         for info in copies
         for part in existing.of(info.name, info.config)
-        if TREATMENTS[part.role].promotion == "note"
+        if TREATMENTS[part.role].status != "missing"
     ]
 
 
@@ -84,6 +82,7 @@ def _possible_parts(topics: Iterable[MirroredTopic], present: Mapping[str, Topic
     for info in copies.values():
         with contextlib.suppress(CorgiError):  # an invalid pattern selects nothing
             selections.setdefault(_cluster_of(info), set()).add(Selection.of(info.config))
+    selections = {cluster: {one.with_copied_parts(present) for one in its} for cluster, its in selections.items()}
     found = {}
     for topic in topics:
         copy = copies.get(topic.name)
@@ -109,7 +108,7 @@ def _is_copy(name: str, present: Mapping[str, TopicInfo]) -> bool:
 
 
 def _not_copied(name: str, part: QueuePart) -> str:
-    return f"any {part.role.value} of {name} in {part.name} are not copied; add that topic to the mirror's --topics"
+    return f"any {part.role.value} of {name} in {part.name} are not copied; the mirror's --exclude matches that topic"
 
 
 def _left_in_source(name: str, part: QueuePart) -> str:

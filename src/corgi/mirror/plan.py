@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from corgi.base import mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.mirrors import EVERYTHING
-from corgi.base.part_names import holds_letters, is_bookkeeper, tracked_group
-from corgi.base.queue_parts import TREATMENTS, PartRole, parts_of_topic
+from corgi.base.part_names import holds_letters, is_bookkeeper, letter_stems, stems, tracked_group
+from corgi.base.queue_parts import TREATMENTS, PartRole, named_parts, parts_of_topic
 from corgi.base.topic_names import check_topic_name
 from corgi.mirror.source import Settings, SourceTopic
 from corgi.state.settings import check_compatible, check_partition_count
@@ -26,14 +26,41 @@ class Selection:
     """Regular expressions that the whole name of a topic or consumer group must match.
 
     ``denied`` has the bookkeepers that ``groups`` only implies, and that the mirror's user may not copy.
+    ``parts`` and ``owners`` are set by ``with_parts``: the parts that the settings of selected topics imply, and the
+    selected topics as the names of their dead-letter and retry topics spell them.
     """
 
     topics: str = EVERYTHING
     groups: str = EVERYTHING
     denied: frozenset[str] = frozenset()
+    parts: frozenset[str] = frozenset()
+    owners: frozenset[str] = frozenset()
 
     def has_topic(self, name: str) -> bool:
-        return re.fullmatch(self.topics, name) is not None and not name.startswith(mirrors.PLACEHOLDER)
+        if re.fullmatch(self.topics, name) is not None:
+            return not name.startswith(mirrors.PLACEHOLDER)
+        if name not in self.parts and self.owners.isdisjoint([stem for stem, _ in letter_stems(name)]):
+            return False
+        _, exclude = mirrors.split_selection(self.topics)
+        return re.fullmatch(exclude, name) is None
+
+    def with_parts(self, configs: Mapping[str, Mapping[str, str]]) -> Selection:
+        """Also select the parts of the selected topics among ``configs``, unless they are excluded.
+
+        A part is selected before it exists, so that no settlement is copied ahead of a first dead letter.
+        """
+        selection, seen = self, set[str]()
+        while self.topics != EVERYTHING and (added := set(filter(selection.has_topic, configs.keys() - seen))):
+            seen |= added
+            parts = [part.name for name in added for part in named_parts(name, configs[name])]
+            owners = [stem for name in added for stem in stems(name)]
+            selection = replace(selection, parts=selection.parts.union(parts), owners=selection.owners.union(owners))
+        return selection
+
+    def with_copied_parts(self, present: Mapping[str, TopicInfo]) -> Selection:
+        """Apply ``with_parts`` to a standby's copies of Corgi topics."""
+        copies = [info for info in present.values() if info.settings.mirror_source.startswith(mirrors.CORGI_SCHEMES)]
+        return self.with_parts({info.name: info.config for info in copies})
 
     def has_group(self, name: str) -> bool:
         return re.fullmatch(self.groups, name, re.DOTALL) is not None
@@ -127,7 +154,7 @@ def companions(info: TopicInfo, listed: Collection[str]) -> list[str]:
 
     ``listed`` names the source's topics, because only a topic whose jobs have taken a step has steps.
     """
-    parts = [part for part in parts_of_topic(info.name, info.config) if TREATMENTS[part.role].promotion == "refuses"]
+    parts = [part for part in parts_of_topic(info.name, info.config) if TREATMENTS[part.role].status == "missing"]
     return [part.name for part in parts if part.role is not PartRole.STEPS or part.name in listed]
 
 

@@ -20,7 +20,7 @@ it is frozen only on request.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -43,7 +43,7 @@ from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze
 from corgi.mirror.groups import read_offsets
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
 from corgi.mirror.matching import DELETED, Matcher, Matching
-from corgi.mirror.omitted_parts import promotion_notes
+from corgi.mirror.omitted_parts import parts_left_behind
 from corgi.mirror.plan import Selection, companions
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
@@ -130,7 +130,9 @@ async def promote_topics(
     the source's freeze. Raises CorgiError "promotion-refused" before any topic is promoted, or "unknown-topic" if none
     is selected.
     """
-    selected = [info for name, info in sorted((await target.topics()).items()) if wanted.has_topic(name)]
+    present = await target.topics()
+    wanted = wanted.with_copied_parts(present)
+    selected = [info for name, info in sorted(present.items()) if wanted.has_topic(name)]
     if not any(info.settings.mirror for info in selected):
         raise CorgiError("unknown-topic", "no mirrored topic is selected", hint="see: corgi mirror status")
     by_address: dict[str, list[TopicInfo]] = {}
@@ -224,6 +226,7 @@ class _Promoter:
         self._selections: dict[Selection, list[TopicInfo]] = {}
         for info in topics:
             self._selections.setdefault(Selection.of(info.config), []).append(info)
+        self._mirrored: list[Selection] = []  # the same, with the parts of queues
         self._bounds: dict[Place, Bounds] = {}
         self._jobs_copied = False
         self._settings: dict[str, Settings] = {}  # the source's, of the topics whose settings can be copied
@@ -245,7 +248,7 @@ class _Promoter:
         early = early_topics(copies)
         left = [present[name] for name in sorted(self._matching.left) if name in present]
         about_others = await others_warning(self._target, left) if result.problems else []
-        result.notes += await promotion_notes(self._target, self._topics, result.topics, self._listed)
+        await self._note_parts()
         for info in in_opening_order(self._topics, copies):
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
@@ -284,6 +287,13 @@ class _Promoter:
         if not self._jobs_copied and self._topics[0].settings.follows_jobs:
             result.warnings.append(unverified_jobs(list(copies.values())))
 
+    async def _note_parts(self) -> None:
+        """Name the parts of queues that a forced promotion leaves behind. A planned one has refused to."""
+        if self._force:
+            with suppress(CorgiError):
+                result = self._result
+                result.notes += await parts_left_behind(self._target, self._topics, result.topics, self._listed)
+
     async def _open(self, name: str, changes: Mapping[str, str | None]) -> None:
         self._begun.add(name)
         try:
@@ -307,11 +317,13 @@ class _Promoter:
     async def check_beforehand(self, source: Source) -> str:
         """Find the problems that show without a freeze. Return their remedy, or "". Raises CorgiError."""
         problems = self._result.problems
+        present = await self._target.topics()
+        self._mirrored = [one.with_copied_parts(present) for one in self._selections]
         matcher = Matcher(self._target, self._is_selected, self._is_wanted, problems)
         self._matching = await matcher.match(source, self._topics, self._result.topics)
         self._listed = list(self._matching.partition_counts)
         self.source_is_running()
-        await self._check_companions()
+        await self._check_parts()
         if self._force:
             return ""
         early = early_topics(await self.messages.copies())
@@ -362,14 +374,16 @@ class _Promoter:
             await self._copy_last_changes(source, jobs, frozen)
         return hint
 
-    async def _check_companions(self) -> None:
-        """Report the topics with results whose workers could store none after this promotion."""
+    async def _check_parts(self) -> None:
+        """Report the parts of queues that this promotion leaves behind. Without results, workers could store none."""
         opened = {name for name, info in (await self._target.topics()).items() if not info.settings.is_following}
         findings = self._result.warnings if self._force else self._result.problems
         for info in self._topics:
             needed = companions(info, self._listed or ())
             if left := [name for name in needed if not (name in opened or self._is_wanted(name))]:
                 findings.append(f"the jobs of {info.name} need {' and '.join(left)}; mirror and promote these too")
+        if not self._force:
+            findings += await parts_left_behind(self._target, self._topics, self._result.topics, self._listed)
 
     async def _check_gaps(self, source: Source) -> str:
         """Wait until a mirror has confirmed the gaps that this promotion cannot. Return the remedy, or "".
@@ -404,7 +418,7 @@ class _Promoter:
             changed = [name for name, one in after.items() if len(one.leaders) != counts.get(name)]
             late = [name for name in sorted(changed) if self._is_wanted(name)]
             result.problems += [f"the source's {name} was created or expanded meanwhile; try again" for name in late]
-            await self._check_companions()  # likewise the first step
+            await self._check_parts()  # likewise the first step
             result.warnings += await self._uncommitted(source)
         return frozen
 
@@ -477,7 +491,7 @@ class _Promoter:
         return jobs if await jobs.watch() else None
 
     def _is_selected(self, name: str) -> bool:
-        return any(one.has_topic(name) for one in self._selections)
+        return any(one.has_topic(name) for one in self._mirrored)
 
     def _is_wanted(self, name: str) -> bool:
         return self._wanted.has_topic(name) and self._is_selected(name)

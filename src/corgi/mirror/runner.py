@@ -63,7 +63,7 @@ class Mirror:
     ) -> None:
         self._source = source
         self._target = target
-        self._selection = selection
+        self._given = self._selection = selection  # the second includes the parts of the source's queues
         self._say = say
         self._users = users
         self._pace = pace or Pace()
@@ -104,14 +104,10 @@ class Mirror:
         """Return what would be done with each selected topic, in the order of their names. This changes nothing."""
         listed = await self._source.topics()
         self._present = present = await self._target.topics()
+        await self._read_settings(listed)
         late = self._after_handover(listed)
         self._listed = {name: one for name, one in listed.items() if name not in late}
         topics = {name: one for name, one in self._listed.items() if self._selection.has_topic(name)}
-        if monotonic() >= self._settings_at + self._pace.settings_s:
-            self._settings, self._settings_at = {}, monotonic()
-        unknown = [name for name, one in topics.items() if (name, one.id) not in self._settings]
-        for name, settings in (await self._source.settings(unknown, self._target.replicas)).items():
-            self._settings[name, topics[name].id] = settings
         if self._group_labels is not None:
             copies = [info for name, info in present.items() if name in topics and info.settings.is_following]
             await self._group_labels.refresh(copies)
@@ -127,6 +123,31 @@ class Mirror:
             for name, one in sorted(topics.items())
             if (name, one.id) in self._settings
         ]
+
+    def has_topic(self, name: str) -> bool:
+        """Return whether a topic is selected, by its name or as a part of a queue."""
+        return self._selection.has_topic(name)
+
+    async def _read_settings(self, listed: Mapping[str, SourceTopic]) -> None:
+        """Read the settings of the selected topics, and select the parts that they imply."""
+        if monotonic() >= self._settings_at + self._pace.settings_s:
+            self._settings, self._settings_at = {}, monotonic()
+        asked: set[str] = set()
+        while True:
+            known = {
+                name: self._settings[name, one.id] for name, one in listed.items() if (name, one.id) in self._settings
+            }
+            selection = self._given
+            if self._source.jobs is not None:  # a copy's parts stay selected after its source topic is deleted
+                configs = {name: settings.values for name, settings in known.items()}
+                selection = selection.with_copied_parts(self._present).with_parts(configs)
+            unknown = sorted(filter(selection.has_topic, listed.keys() - known.keys() - asked))
+            if not unknown:
+                break
+            asked.update(unknown)
+            for name, settings in (await self._source.settings(unknown, self._target.replicas)).items():
+                self._settings[name, listed[name].id] = settings
+        self._selection = selection
 
     def _after_handover(self, listed: Mapping[str, SourceTopic]) -> set[str]:
         """Return the selected topics that get no copy, because the source has handed them, or all the others, over."""
@@ -330,7 +351,7 @@ class Mirror:
                 )
                 for name in companions(plan.target, self._listed):
                     if name in self._listed and not (name in self._present or self._selection.has_topic(name)):
-                        found.missing[name] = f"the jobs of {plan.source.name} need it, but it is not selected"
+                        found.missing[name] = f"the jobs of {plan.source.name} need it, but it is excluded"
         for name in filter(self._selection.has_topic, self._listed.keys() - {plan.source.name for plan in plans}):
             found.missing[name] = "the source has not returned its settings"
         for name in sorted(filter(self._selection.has_topic, self._present.keys() - self._listed.keys())):
@@ -432,7 +453,7 @@ class Mirror:
         lacking = await await_results(
             self._source,
             self._target,
-            self._selection.has_topic,
+            self.has_topic,
             stalls=self._stalls,
             stall_s=self._pace.stall_s,
             warn=self._warn,
