@@ -40,7 +40,8 @@ async def protected(world: MirrorFixture, *topics: str) -> None:
 
 async def test_a_queue_is_mirrored_and_promoted_with_its_parts(world: MirrorFixture) -> None:
     await world.source.topics.create("failed", kind="jobs", partitions=1)
-    await world.source.topics.create("mails", kind="jobs", partitions=1, results="1d", redrive_topic="failed")
+    redrive = {"cleanup": "settled", "cleanup_groups": ["mail"], "redrive_topic": "failed", "redrive_attempts": 3}
+    await world.source.topics.create("mails", kind="jobs", partitions=1, results="1d", **redrive)
     for name in ("invoices.results", "other"):
         await world.source.topics.create(name, partitions=1)
     parts = [DEAD, "failed", "mails.batches", "mails.results"]
