@@ -29,8 +29,7 @@ async def main(servers: str) -> None:
         await mq.topics.create("inbox", kind="inboxes", partitions=8, exist_ok=True)  # each key is a queue
 
         post = "new song out now"
-        stored = await mq.publish_many("inbox", [(f"fan-{n}", post) for n in range(FOLLOWERS)])
-        stored.raise_first()
+        await mq.publish_many("inbox", [(f"fan-{n}", post) for n in range(FOLLOWERS)])
         print(f"{FOLLOWERS} inboxes have the post")
 
         await mq.publish("inbox", "Ben: did you hear it?", key="fan-17")

@@ -111,7 +111,9 @@ def test_value_survives(kind: type) -> None:
 async def test_outcomes_survive(servers: str, name: str, duplicate: Callable[[Any], Any]) -> None:
     async with corgi.connect(servers) as mq:
         await mq.topics.create(name, partitions=2)
-        outcomes = await mq.publish_many(name, [b"a", ("k", b"b"), corgi.Message(partition=9), b"c"])
+        outcomes = await mq.publish_many(
+            name, [b"a", ("k", b"b"), corgi.Message(partition=9), b"c"], return_errors=True
+        )
         again = duplicate(outcomes)
     assert list(map(contents, again)) == list(map(contents, outcomes))
     assert list(again.errors) == [2]

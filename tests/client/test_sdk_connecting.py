@@ -84,22 +84,6 @@ async def test_exit_waits_for_pending_publishes(servers: str, name: str) -> None
     assert [receipt.result().offset for receipt in pending] == list(range(100))
 
 
-async def test_exit_by_exception_does_not_wait(servers: str, name: str) -> None:
-    pending: list[corgi.PendingReceipt] = []
-
-    async def work() -> None:
-        async with corgi.connect(servers) as mq:
-            await mq.topics.create(name)
-            pending.append(mq.publish_nowait(name, b"x"))
-            raise RuntimeError("of the user")
-
-    with pytest.raises(RuntimeError, match="of the user"):
-        await work()
-    with pytest.raises(CorgiError) as caught:
-        await pending[0]
-    assert caught.value.code in ("closed", "outcome-unknown")
-
-
 async def test_closed_client_raises(servers: str, name: str) -> None:
     mq = await corgi.connect(servers)
     await mq.topics.create(name)

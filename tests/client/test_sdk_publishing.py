@@ -117,7 +117,9 @@ async def test_publish_many_honours_the_partition_only_of_new_messages(mq: corgi
     keyed = partition_of(b"k", 3, "murmur2")
     other = (keyed + 1) % 3
     made = corgi.Message(partition=other, key=b"k", value=b"1")
-    outcomes = await mq.publish_many(name, [made, corgi.Message(key=b"k", value=b"2"), corgi.Message(partition=3)])
+    outcomes = await mq.publish_many(
+        name, [made, corgi.Message(key=b"k", value=b"2"), corgi.Message(partition=3)], return_errors=True
+    )
     assert [one.partition for one in outcomes if isinstance(one, corgi.Receipt)] == [other, keyed]
     assert [error.code for error in outcomes.errors.values()] == ["unknown-partition"]
     [typed] = await mq.topic(name, int).publish_many([corgi.Message(partition=other, key=b"k", value=3)])
@@ -131,7 +133,7 @@ async def test_publish_many_honours_the_partition_only_of_new_messages(mq: corgi
 async def test_large_bulk_publish_reports_each_outcome(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=4)
     items = [b"%d" % number for number in range(20_000)]
-    outcomes = await mq.publish_many(name, items)
+    outcomes = await mq.publish_many(name, items, return_errors=True)
     assert len(outcomes) == 20_000
     assert outcomes.errors == {}
     stored = {(m.partition, m.offset): m.value for m in await read(mq.subscribe(name, start="earliest"), 20_000)}
@@ -174,7 +176,7 @@ async def test_one_bad_item_does_not_touch_the_others(mq: corgi.Corgi, name: str
         [(b"k", b"a"), (b"k", b"x" * 20_000), (b"k", b"b")],
         [b"a", 5, "b"],
     ):
-        outcomes = await mq.publish_many(name, items)  # type: ignore[arg-type]
+        outcomes = await mq.publish_many(name, items, return_errors=True)  # type: ignore[arg-type]
         assert [type(outcome) for outcome in outcomes] == [corgi.Receipt, CorgiError, corgi.Receipt]
         assert set(outcomes.errors) == {1}
         with pytest.raises(CorgiError):

@@ -129,8 +129,8 @@ async def test_compacted_topic_refuses_keyless_records(mq: corgi.Corgi, name: st
     with pytest.raises(CorgiError, match="compacted by key") as caught:
         await mq.publish(name, b"value")
     assert caught.value.code == "invalid-record"
-    outcomes = await mq.publish_many(name, [(b"k", b"1"), (None, b"2"), (b"k", b"3")])
+    outcomes = await mq.publish_many(name, [(b"k", b"1"), (None, b"2"), (b"k", b"3")], return_errors=True)
     assert [type(outcome) for outcome in outcomes] == [corgi.Receipt, CorgiError, corgi.Receipt]
-    outcomes = await mq.publish_many(name, [b"1", b"2"])
+    outcomes = await mq.publish_many(name, [b"1", b"2"], return_errors=True)
     assert [outcome.code for outcome in outcomes.errors.values()] == ["invalid-record"] * 2
     assert [m.value for m in await read(mq.subscribe(name, start="earliest"), 2)] == [b"1", b"3"]

@@ -80,21 +80,6 @@ for _ in range(1_000):
     assert stored(servers, topic) == 1_000
 
 
-async def test_publishes_lost_to_an_exception_are_logged(
-    servers: str, topic: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def work() -> None:
-        async with corgi.connect(servers) as mq:
-            for _ in range(10):
-                mq.publish_nowait(topic, b"x")
-            raise RuntimeError("of the user")
-
-    with pytest.raises(RuntimeError, match="of the user"):
-        await work()
-    [told] = caplog.messages
-    assert told.startswith(f"10 published to {topic!r} failed, and no receipt was awaited: the client was closed")
-
-
 async def test_unawaited_failure_is_logged(servers: str, caplog: pytest.LogCaptureFixture) -> None:
     async with corgi.connect(servers) as mq:
         for _ in range(3):
@@ -279,7 +264,7 @@ async def test_bulk_load_times_out_in_an_outage(virtual_cluster, name: str, item
     virtual_cluster.nodes.kill(1)
     await asyncio.sleep(1)
     began = virtual_cluster.now
-    outcomes = await mq.publish_many(name, [item] * 20_000)
+    outcomes = await mq.publish_many(name, [item] * 20_000, return_errors=True)
     assert 30 <= virtual_cluster.now - began < 61, "the timeout does not start again for each full buffer"
     assert len(outcomes) == 20_000
     assert {error.code for error in outcomes.errors.values()} == {"unreachable", "overloaded"}

@@ -7,6 +7,7 @@ retry can succeed, and a hint. Users never see the numbers.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
 from corgi.base.quoting import shorten_arguments
@@ -226,7 +227,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(186, "result-expired", False, "The job has ended, but its outcome is no longer stored.",
               "collect results sooner, or raise retention_ms of the topic TOPIC.results"),
     ErrorKind(187, "no-worker", True, "No worker is attached to the topic of a request, so the request was withdrawn.",
-              "start a worker: mq.run(handler, TOPIC, group=..., results=True)"),
+              "start a worker: mq.run(handler, TOPIC, group=...)"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}
@@ -278,7 +279,10 @@ class CorgiError(Exception):
         retryable: Whether the same call may succeed later.
         in_doubt: Whether the write may have taken effect, or may still do so. If not, it has stored nothing, and
             never will. By default, it is true for `timeout`, `no-quorum` and `outcome-unknown`.
+        outcomes: If items of `publish_many` have failed, the `Receipt` or `CorgiError` of each item. Otherwise empty.
     """
+
+    outcomes: Sequence[Any] = ()
 
     def __init__(self, code: Code, message: str = "", *, hint: str = "", in_doubt: bool | None = None) -> None:
         kind = BY_CODE[code]

@@ -76,7 +76,7 @@ def peak_resident_bytes(local: LocalCluster) -> Sequence[int]:
 async def _publish(mq: Corgi, topic: str, count: int, size: int, *, seed: int) -> None:
     for start in range(0, count, CHUNK):
         values = make_values(min(CHUNK, count - start), size, seed=seed + start)
-        (await mq.publish_many(topic, values)).raise_first()
+        await mq.publish_many(topic, values)
 
 
 def _resident(pid: int, field: str = "VmRSS:") -> int:

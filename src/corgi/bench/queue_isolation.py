@@ -80,7 +80,7 @@ async def _fill(mq: Corgi, topic: str, count: int, key: Callable[[int], bytes], 
     for first in range(0, count, CHUNK):
         items = [(key(number), value) for number in range(first, min(first + CHUNK, count))]
         began = time.perf_counter()
-        (await mq.publish_many(topic, items)).raise_first()
+        await mq.publish_many(topic, items)
         seconds += time.perf_counter() - began
     await mq.queues.describe(topic, b"none", group=GROUP)
     return seconds

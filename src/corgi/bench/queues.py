@@ -115,7 +115,7 @@ async def _publish(mq: Corgi, topic: str, options: QueuesOptions) -> int:
         some = numbers[first : first + CHUNK]
         items = list(zip(map(_key, some), make_values(len(some), options.size, seed=first), strict=True))
         began = time.perf_counter()
-        (await mq.publish_many(topic, items)).raise_first()
+        await mq.publish_many(topic, items)
         seconds += time.perf_counter() - began
     return round(options.queues / seconds)
 
@@ -151,7 +151,7 @@ async def _handle(mq: Corgi, options: QueuesOptions, failing: int) -> float:
     topic = await _topic(mq, options, queues=True)
     items = [(FAILING + b"%d" % number, b"x") for number in range(failing)]
     items += [(_key(number % 10_000), b"x" * options.size) for number in range(options.handled)]
-    (await mq.publish_many(topic, items)).raise_first()
+    await mq.publish_many(topic, items)
     left, stop = options.handled, asyncio.Event()
     logging.getLogger("corgi.client").addFilter(lambda record: not record.exc_info)  # the failures are deliberate
 
@@ -180,7 +180,7 @@ async def _star(mq: Corgi, servers: str, options: QueuesOptions) -> dict[str, An
             for at, value in enumerate(values, first)
             for item in ((b"star", value), *[(_key((at * 10 + other) % others), value) for other in range(10)])
         ]
-        (await mq.publish_many(topic, items)).raise_first()
+        await mq.publish_many(topic, items)
     options = replace(options, attaches=min(options.attaches, others))
     alone = await _attach(mq, topic, options)
     words = (servers, topic, "star", GROUP, str(options.star))

@@ -55,7 +55,7 @@ async def reclaim(target: Target, options: ReclaimOptions) -> dict[str, Any]:
         for first in range(0, options.messages, CHUNK):
             values = make_values(min(CHUNK, options.messages - first), options.size, seed=first)
             items = [(b"key-%d" % (number % KEYS), value) for number, value in enumerate(values, first)]
-            (await mq.publish_many(topic, items)).raise_first()
+            await mq.publish_many(topic, items)
         peak = _used_bytes(local)
         began = time.perf_counter()
         await _acknowledge(mq, topic, options.messages)

@@ -77,7 +77,7 @@ async def _publish(
     mq: Corgi, topic: str, values: Sequence[bytes], options: ThroughputOptions, latency: Histogram
 ) -> None:
     if options.via == "publish_many":
-        outcomes = await mq.publish_many(topic, values)
+        outcomes = await mq.publish_many(topic, values, return_errors=True)
         outcomes.raise_first()
         assert len(outcomes) == len(values)
     elif options.via == "publish_nowait":

@@ -77,7 +77,7 @@ async def _publish(mq: Corgi, topic: str, options: TracesOptions) -> None:
     for first in range(0, options.messages, CHUNK):
         values = make_values(min(CHUNK, options.messages - first), options.size, seed=first)
         items = [(_key(offset, options), value) for offset, value in enumerate(values, first)]
-        (await mq.publish_many(topic, items)).raise_first()
+        await mq.publish_many(topic, items)
 
 
 async def _settle(mq: Corgi, topic: str, offsets: Sequence[int]) -> None:

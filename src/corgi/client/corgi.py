@@ -368,10 +368,13 @@ class Corgi(ConsumerApi, TransactionApi):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Close the client. If the block raised, do not wait, and log the messages that were dropped."""
+        """Close the client. If the block raised, wait at most 2 s for published messages, and report the rest."""
         if error is None:
             await self.close()
-        else:
+            return
+        try:
+            await self._shell.flush_after(error)
+        finally:
             await self._shell.close()
 
 

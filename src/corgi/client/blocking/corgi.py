@@ -324,7 +324,7 @@ class Corgi(CorgiForwarders):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Close the client. If the block raised, do not wait, and log the messages that were dropped."""
+        """Close the client. If the block raised, wait at most 2 s for published messages, and report the rest."""
 
         async def close() -> None:
             try:

@@ -252,6 +252,7 @@ class Publisher:
         items: Iterable[Item] | AsyncIterable[Item],
         *,
         acks: Acks = "quorum",
+        return_errors: bool = False,
     ) -> Outcomes:
         """Publish any number of messages and wait for all of their outcomes.
 
@@ -263,12 +264,15 @@ class Publisher:
             items: Values, (key, value) pairs or `Message` objects. A `Message` may name its partition, unless it was
                 read from a topic (it has an offset), in which case its key selects the partition.
             acks: As for `publish`.
+            return_errors: Return the errors of failed items among the outcomes, instead of raising.
 
         Returns:
-            The `Receipt` or `CorgiError` of each item, in order.
+            The outcome of each item, in order.
 
         Raises:
-            CorgiError: `unknown-topic`, or `invalid-argument` if `items` is not an iterable of items.
+            CorgiError: The error of the first failed item, once all have an outcome. Its `outcomes` has the `Receipt`
+                or `CorgiError` of each, and it is `in_doubt` unless no item was stored. Also `unknown-topic`, or
+                `invalid-argument` if `items` is not an iterable of items.
         """
         self._shell.check_loop()
         mode = acks_number(acks)
@@ -289,6 +293,8 @@ class Publisher:
                 cancellation.add_note(CANCELLED_IN_DOUBT)
             raise
         await outcomes.settle()
+        if not return_errors:
+            outcomes.raise_first()
         return outcomes
 
     async def flush(self) -> None:

@@ -126,11 +126,17 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
         """Raise the error of the first failed item, if there is one.
 
         Raises:
-            CorgiError: That error.
+            CorgiError: That error, with these `outcomes`. It is `in_doubt` unless no item was stored.
         """
-        errors = [error for outcome in self._outcomes if (error := outcome.observe_error()) is not None]
-        if errors:
-            raise errors[0]
+        if all(outcome.error is None for outcome in self._outcomes):
+            return
+        errors = self.errors
+        index, first = next(iter(errors.items()))
+        text = f"{len(errors)} of {len(self)} messages failed, the first at index {index}: {first.message}"
+        in_doubt = len(errors) < len(self) or any(error.in_doubt for error in errors.values())
+        failure = CorgiError(first.code, text, hint=first.hint, in_doubt=in_doubt)
+        failure.outcomes = self
+        raise failure
 
     def add_run(self, outcome: Outcome, position: int, count: int) -> None:
         """Internal: append ``count`` items that are the records of ``outcome`` from ``position``."""

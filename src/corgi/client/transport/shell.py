@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from importlib import import_module
 
 from corgi.base.errors import CorgiError
+from corgi.base.formatting import plural
 from corgi.base.ids import TopicId
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address
@@ -30,6 +31,7 @@ from corgi.wire.receiver import Scratch
 logger = logging.getLogger("corgi.client")
 SEEDS_S = 0.250  # how long to wait for the other seeds, to check that all belong to one cluster
 LATE_S = 0.020  # a timer this late indicates a stalled event loop
+SHORT_FLUSH_S = 2.0  # for published messages, when an exception ends the client
 FINISH_TIMEOUT_S = 5.0  # time allowed for in-flight work when the event loop shuts down
 STALL_WARNING_S = 3.0  # a stall this long is logged, because it delays group heartbeats
 UNREACHABLE_WARNING_S = 5.0  # how long all nodes must be unreachable before a warning
@@ -154,6 +156,21 @@ class Shell:
     async def finish(self) -> None:
         """Wait for in-flight work: group consumers commit, and published messages get their results."""
         await asyncio.gather(*[part() for part in list(self.on_close)])
+        await self._await_publishes()
+
+    async def flush_after(self, error: BaseException) -> None:
+        """Wait briefly for published messages, while ``error`` ends the client. Note those that are left on it."""
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SHORT_FLUSH_S):
+                    await self._await_publishes()
+        finally:
+            if left := sum([outcome.count for outcome in self.core.producer.unfinished() if outcome.awaited]):
+                text = f"Corgi's client was closed with {plural(left, 'published message')} that may not be stored"
+                error.add_note(text)
+                logger.error(text)
+
+    async def _await_publishes(self) -> None:
         for outcome in self.core.producer.unfinished():
             if outcome.awaited:
                 await self.until(outcome.when_done)

@@ -226,7 +226,7 @@ async def _publish_plain(
         items = [(None if one.key is None else one.key.encode(), v) for one, v in zip(messages, values, strict=True)]
     results: list[Published] = []
     errors: list[CorgiError] = []
-    for outcome, position, count in (await mq.publish_many(topic, items))._runs():
+    for outcome, position, count in (await mq.publish_many(topic, items, return_errors=True))._runs():
         if (error := outcome.observe_error()) is not None:
             errors += [error] * count
             results += [Published(error=problem_of(error))] * count
