@@ -86,6 +86,7 @@ class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
     """An assigned unit with the cursor to resume from. ``offset`` is -1 if there is no checkpoint yet.
 
     ``is_added`` says that it has none, and that its partition was added after the consumer group started the topic.
+    ``is_orphaned`` says that its previous owner has died.
     """
 
     name: str
@@ -98,6 +99,7 @@ class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
     ranges: Ranges = ()
     metadata: str = ""
     is_added: bool = False
+    is_orphaned: bool = False
 
 
 class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):

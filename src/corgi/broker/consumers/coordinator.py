@@ -386,6 +386,7 @@ class Coordinator(Service):
                 Assigned(
                     self._topics.by_id[topic].name, topic, partition, slice_, cursor.owner_epoch, cursor.version,
                     cursor.offset, cursor.ranges, cursor.metadata, is_added,
+                    (topic, partition, slice_) in group.orphaned,
                 )
             )  # fmt: skip
         return tuple(assigned)

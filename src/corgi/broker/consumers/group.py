@@ -36,6 +36,7 @@ from corgi.wire.group_messages import GroupHeartbeat
 FIRST_ANSWER_S = 0.25  # how long a new member's first reply may be held, so that it includes an assignment
 CLOSED_GRACE_S = 3.0  # a member whose connection closes may reconnect within this time
 INTERVAL_MS_MAX = 3_000  # between two heartbeats
+DEAD_MEMBER_S = 600.0  # for how long the next owners of a dead member's units are told of its death
 PATROL_S = 1.0
 PATROL_UNITS = 100
 CHECKS_MAX = 250  # units checked, and transfers started, in one iteration
@@ -126,6 +127,8 @@ class ConsumerGroup:
         self.seen_through = False  # true once ``shown`` is complete; it means nothing before
         self.transferring: dict[Unit, str] = {}
         self._given: set[Unit] = set()  # every unit that this coordinator has transferred
+        self._dead: dict[str, float] = {}  # members that ended without leaving, and until when they are remembered
+        self.orphaned: set[Unit] = set()  # the units whose last transfer was from such a member
         self.size: RecordSize[Subscription] = RecordSize()
         self._roster = self._roster_saved = 0  # revision of the member list, and the last one saved
         self._by_session: dict[ClientSession, dict[str, None]] = {}
@@ -168,7 +171,7 @@ class ConsumerGroup:
         if member is None:
             member = Member(stored, now, self._serials())
             if message.instance:
-                member.replaced = self._replace(message.instance)
+                member.replaced = self._replace(message.instance, now)
             self.members[name] = member
             self.size.add(member.size)
         elif changed:
@@ -249,10 +252,12 @@ class ConsumerGroup:
 
     def remove_expired(self, now: float) -> None:
         """Remove the members whose sessions have expired."""
+        if self._dead:
+            self._dead = {name: until for name, until in self._dead.items() if now < until}
         if now < self._death_at:
             return
         for name in [name for name, member in self.members.items() if member.expires_at() < now]:
-            self.remove(name)
+            self._bury(name, now)
         self._death_at = min((member.expires_at() for member in self.members.values()), default=float("inf"))
 
     @property
@@ -302,13 +307,19 @@ class ConsumerGroup:
         [(name, member)] = self.members.items()
         return "" if name in self._recorded or member.replaced else name
 
-    def _replace(self, instance: str) -> frozenset[str]:
+    def _replace(self, instance: str, now: float) -> frozenset[str]:
         replaced: set[str] = set()
         for name, member in list(self.members.items()):
             if member.stored.instance == instance:
                 replaced |= {name, *member.replaced}
-                self.remove(name)
+                self._bury(name, now)
         return frozenset(replaced)
+
+    def _bury(self, name: str, now: float) -> None:
+        """Remove a member that has not left. One of its messages may have killed it."""
+        if not self.members[name].is_kafka:
+            self._dead[name] = now + DEAD_MEMBER_S
+        self.remove(name)
 
     def _disconnect(self, name: str, member: Member) -> None:
         if member.session is not None:
@@ -365,7 +376,7 @@ class ConsumerGroup:
     @property
     def at_rest(self) -> bool:
         """Whether the group is empty, and has nothing that its record lacks."""
-        return self.seen_through and not (self.members or self.busy or self.barred or self.transferring)
+        return self.seen_through and not (self.members or self.busy or self.barred or self.transferring or self._dead)
 
     @property
     def planning(self) -> bool:
@@ -543,6 +554,10 @@ class ConsumerGroup:
         if owner in self.members and not self._revoke(unit, owner, now):
             return None
         self._end_move(unit)
+        if owner in self._dead:
+            self.orphaned.add(unit)
+        else:
+            self.orphaned.discard(unit)
         return Transfer(unit, cursor.owner_epoch + 1, wanted)
 
     def _possible_holders(self, units: set[Unit]) -> dict[Unit, str]:

@@ -14,8 +14,11 @@ from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
+from corgi.client.core.attempt_counts import AttemptCounts
 from corgi.client.core.lanes import Lanes
+from corgi.client.core.parked_keys import ParkedKeys
 from corgi.client.core.progress import Progress, Range
+from corgi.client.core.unit_notes import NO_NOTES, PREFIX, UnitNotes, decode_notes
 from corgi.client.messages import Message
 from corgi.client.results.ids import job_id_of
 
@@ -40,9 +43,8 @@ class Delivered(Message[V], Generic[V], gc=False):
 
     Attributes:
         attempt: The number of this delivery attempt, starting at 1.
-        cancelled: Whether an operator has cancelled the job. Under `corgi worker` or with `stop_sets_cancelled=True`,
-            a stop that abandons this attempt sets it too. A handler in a thread should check this and `abandoned`, and
-            return. That return is not an acknowledgement.
+        cancelled: Whether an operator has cancelled the job. A handler in a thread should check this and `abandoned`,
+            and return. That return is not an acknowledgement.
     """
 
     attempt: int = 1
@@ -133,7 +135,7 @@ class Delivered(Message[V], Generic[V], gc=False):
             value: Anything that has a JSON form of at most 4 KiB, such as a number, a text or a dict.
 
         Raises:
-            CorgiError: `invalid-argument` outside a handler of `Corgi.run` with `results=True`, `codec`,
+            CorgiError: `invalid-argument` outside a handler of `Corgi.run` that stores results, `codec`,
                 `record-too-large`, or `not-delivered` if the attempt is over.
         """
         report = getattr(self.held.keeper, "report_progress", None)
@@ -180,7 +182,7 @@ class BlockingDelivered(Message[V], Generic[V]):
 
     @property
     def cancelled(self) -> bool:
-        """Whether an operator has cancelled the job. A stop can set it too, as for `Delivered`."""
+        """Whether an operator has cancelled the job."""
         return bool(self.inner.cancelled)
 
     @property
@@ -261,7 +263,7 @@ def cannot_postpone() -> CorgiError:
 
 def cannot_report_progress() -> CorgiError:
     text = "only a handler whose results are stored can report progress"
-    return CorgiError("invalid-argument", text, hint="use mq.run(..., results=True)")
+    return CorgiError("invalid-argument", text, hint="use mq.run with the topic's results_group as its group")
 
 
 class Settler(Protocol):
@@ -320,7 +322,7 @@ class InFlightCommit(NamedTuple):
 class UnitState(Enum):
     STARTING = "starting"  # the start offset is not known yet
     ACTIVE = "active"
-    DRAINING = "draining"  # being handed over: started messages finish, and no others start
+    DRAINING = "draining"  # being handed over or rewound: started messages finish, and no others start
     GONE = "gone"
 
 
@@ -336,12 +338,16 @@ class AssignedUnit:
         batched: The offsets of messages that have started in a batch, and are still queued in their lanes.
         finished: Messages whose results wait for the next commit.
         handed: At most once, the messages that wait for the next commit before they are delivered.
+        failing: The messages that have held their lanes through retries for so long that their keys can be parked.
+        metadata: What another kind of consumer has stored with the checkpoint. It is kept while there are no notes.
+        notes: The notes of the last commit, or those that the unit started with.
     """
 
     __slots__ = (
-        "batched", "committed", "finished", "full", "handed", "has_copies", "in_flight", "is_added", "keeper", "lanes",
-        "metadata", "not_before_ms", "owner_epoch", "partition", "progress", "ready", "reset", "retry_at", "running",
-        "sending", "slice", "start", "state", "topic", "topic_id", "version",
+        "batched", "committed", "counts", "failing", "finished", "full", "handed", "has_copies", "in_flight",
+        "is_added", "keeper", "lanes", "metadata", "not_before_ms", "notes", "owner_epoch", "parked", "partition",
+        "progress", "ready", "reset", "retry_at", "running", "sending", "slice", "start", "state", "topic", "topic_id",
+        "version",
     )  # fmt: skip
 
     def __init__(
@@ -353,8 +359,10 @@ class AssignedUnit:
         self.topic_id, self.partition, self.slice = key
         self.is_added = False
         self.owner_epoch = owner_epoch
-        self.version = version
-        self.metadata = metadata
+        self.take_cursor(version, metadata)
+        self.counts = AttemptCounts()
+        self.parked = ParkedKeys()
+        self.failing: dict[int, Delivered[Any]] = {}
         self.state = UnitState.STARTING
         self.progress = Progress(0)
         self.committed: Checkpoint | None = None
@@ -381,9 +389,18 @@ class AssignedUnit:
         """Return whether messages of this unit may be started."""
         return self.state is UnitState.ACTIVE
 
-    def begin(self, offset: int, ranges: tuple[Range, ...] = ()) -> None:
-        """Start consuming at a checkpoint."""
+    def take_cursor(self, version: int, metadata: str) -> None:
+        """Record the cursor that the unit starts from."""
+        self.version = version
+        self.notes = decode_notes(metadata, version)
+        self.metadata = "" if metadata.startswith(PREFIX) else metadata
+
+    def begin(
+        self, offset: int, ranges: tuple[Range, ...] = (), notes: UnitNotes = NO_NOTES, suspects_end: int = 0
+    ) -> None:
+        """Start consuming at a checkpoint. Messages below ``suspects_end`` may have killed the previous owner."""
         self.start, self.progress = offset, Progress(offset, ranges)
+        self.counts, self.parked = notes.attempt_counts(suspects_end), notes.parked_keys()
         self.state = UnitState.ACTIVE
 
     def end(self) -> None:
@@ -394,6 +411,7 @@ class AssignedUnit:
         self.state = UnitState.GONE
         self.keeper = _Unassigned(at_most_once=self.keeper.at_most_once)
         self.lanes = Lanes()
+        self.failing.clear()
         self.finished.clear()
         self.handed.clear()
         self.progress.open.clear()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable, Sequence
+from itertools import islice
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -46,6 +47,12 @@ class Lanes(Generic[T]):
     def queued(self, key: Hashable) -> Sequence[T]:
         """Return the items that wait behind the running one of ``key``."""
         return self._lanes.get(key) or ()
+
+    def drop_first(self, key: Hashable, count: int) -> None:
+        """Remove the first ``count`` items that wait behind the running one of ``key``."""
+        if queue := self._lanes[key]:
+            self._lanes[key] = deque(islice(queue, count, None))
+            self.waiting -= count
 
     def take_waiting(self) -> list[T]:
         """Remove and return all queued items. Running items keep their lanes."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from typing import Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
@@ -27,6 +28,7 @@ from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, Gr
 from corgi.wire.messages import WireMessage
 
 CUT_S = 2.5  # self-fencing delay after a disconnect; the coordinator waits 3 s
+OVERDUE_SHARE = 0.5  # of the session timeout; a heartbeat is due after a third
 FULL = "too-many-members"
 ASK_S_MAX = 3.0  # timeout of one heartbeat, including retries; the next one carries fresh state
 
@@ -76,7 +78,10 @@ class Listener(Protocol):
 
 
 class Membership:
-    """One group member. ``held`` maps its units, including those being drained, to their owner epochs."""
+    """One group member. ``held`` maps its units, including those being drained, to their owner epochs.
+
+    ``kept_at`` is the send time of the last answered heartbeat of a keeper, which stands in while the loop is blocked.
+    """
 
     def __init__(
         self,
@@ -95,6 +100,8 @@ class Membership:
         self.joined = False
         self.ended = False
         self.lives = 1
+        self.kept_at = -inf
+        self.timeout_s = min(ASK_S_MAX, options.session_ms / 3000)
         self.missing: tuple[str, ...] = ()
         self._requests = requests
         self._routing = routing
@@ -146,6 +153,33 @@ class Membership:
         )
         self._wake()
 
+    # Calls of a keeper's thread
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether the session is in danger, and can still be kept."""
+        is_late = now - max(self._heard_at, self.kept_at) > self.options.session_ms / 1000 * OVERDUE_SHARE
+        return is_late and self.joined and not self.ended and now < self._fenced_at
+
+    def has_resumed(self, since: float) -> bool:
+        """Return whether the member no longer depends on the connection of a heartbeat from that time."""
+        return self._heard_at > since or self.ended or not self.joined
+
+    def heartbeat(self, owned: dict[Unit, int] | None = None) -> GroupHeartbeat:
+        """Return a heartbeat, which lists the held units only if they are given."""
+        options = self.options
+        return GroupHeartbeat(
+            options.group,
+            self.member,
+            self._epoch,
+            options.topics,
+            options.instance,
+            options.client,
+            options.slices,
+            options.session_ms,
+            options.rebalance_ms,
+            None if owned is None else tuple([(*unit, epoch) for unit, epoch in owned.items()]),
+        )
+
     # Events
 
     def changed(self) -> None:
@@ -179,7 +213,7 @@ class Membership:
 
     @property
     def _fenced_at(self) -> float:
-        silent = self._heard_at + self.options.session_ms / 1000
+        silent = max(self._heard_at, self.kept_at) + self.options.session_ms / 1000
         return silent if self._cut_at is None else min(silent, self._cut_at + CUT_S)
 
     def _soon(self) -> None:
@@ -188,20 +222,8 @@ class Membership:
             self._wake()
 
     def _ask(self, now: float) -> None:
-        options = self.options
         owned = dict(self.held)
-        message = GroupHeartbeat(
-            options.group,
-            self.member,
-            self._epoch,
-            options.topics,
-            options.instance,
-            options.client,
-            options.slices,
-            options.session_ms,
-            options.rebalance_ms,
-            None if owned == self._told else tuple([(*unit, epoch) for unit, epoch in owned.items()]),
-        )
+        message = self.heartbeat(None if owned == self._told else owned)
         member = self.member
         self._asking = True
         self._next_at = None
@@ -210,7 +232,7 @@ class Membership:
             lambda _, answer, __: self._answered(member, owned, now, answer),
             group=self._routing.home(self.options.group),
             judge=_error_of,
-            timeout_s=min(ASK_S_MAX, options.session_ms / 3000),
+            timeout_s=self.timeout_s,
         )
         self._wake()
 
@@ -327,6 +349,10 @@ class Memberships:
     def remove(self, membership: Membership) -> None:
         if membership in self._members:
             self._members.remove(membership)
+
+    def all(self) -> list[Membership]:
+        """Return a copy of the list. Any thread may call this."""
+        return self._members.copy()
 
     def pushed(self, message: GroupChanged) -> None:
         for one in self._members:

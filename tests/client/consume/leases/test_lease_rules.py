@@ -11,6 +11,7 @@ import pytest
 import uvloop
 
 import corgi
+from corgi.client.consume import loop_watcher
 from corgi.client.consume.leases import keeper, queue_partition
 from corgi.client.core import queue_workers
 from suites.known_issues import expect
@@ -205,7 +206,7 @@ def test_a_blocked_loop_keeps_started_messages_and_returns_reserved_ones(name, s
 def wait_for_renewal(mq):
     """Block until the node confirms a new heartbeat of the keeper."""
     shell = mq._shell
-    [twin] = keeper._watchers[shell.loop]._keepers[shell]._twins.values()
+    [twin] = loop_watcher._watchers[shell.loop]._keepers[shell, keeper._Keeper]._twins.values()
     since = shell.precise_time()
     eventually_sync(lambda: twin.work.confirmed_at > since)
 

@@ -48,13 +48,13 @@ def test_draining_unit_is_released_when_its_last_commit_is_refused(
     member.committer = cast(Any, SimpleNamespace(forget=lambda unit: told.append(("forgotten", unit.key))))
     dropped = SimpleNamespace(dropped=lambda unit: told.append(("dropped", unit.key)), notify=lambda: None)
     member._listener = cast(Any, dropped)
-    member._draining = {unit: cast(Any, SimpleNamespace(cancel=lambda: told.append(("cancelled", key))))}
+    member._revoked = {unit: cast(Any, SimpleNamespace(cancel=lambda: told.append(("cancelled", key))))}
     member.streams = cast(Any, SimpleNamespace(detach=lambda unit: None))
     member._progressed = asyncio.Event()
     verdict(member, unit)
     assert told == [("dropped", key), ("cancelled", key), ("forgotten", key), ("released", key)]
     assert not member.units
-    assert not member._draining
+    assert not member._revoked
     assert unit.state is UnitState.GONE
 
 

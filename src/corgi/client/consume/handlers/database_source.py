@@ -47,6 +47,7 @@ from corgi.client.consume.handlers.database_letters import DatabaseLetters
 from corgi.client.consume.handlers.runner import HandlerRunner
 from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.options import ConsumeOptions
+from corgi.client.consume.partitions.crash_suspects import CrashSuspects, give_up, has_crashed, is_exhausted
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
@@ -133,6 +134,7 @@ class DatabaseSource:
         self._rotation: deque[_Backlog] = deque()
         self._recoveries: set[asyncio.Task[None]] = set()
         self._member = GroupMember(shell, options, self, None, self._find_offset)
+        self._suspects = CrashSuspects(shell, self._member)
         self._idle_checks = shell.loop.create_task(self._check_idle_partitions())
 
     async def transact(self, first: Delivered[Any]) -> None:
@@ -183,11 +185,16 @@ class DatabaseSource:
             unit, queue = backlog.unit, backlog.queue
             if self._backlogs.get(unit) is not backlog:
                 continue
+            if has_crashed(queue[0]):
+                backlog.batch_size = 1
             backlog.batch = [queue.popleft() for _ in range(min(backlog.batch_size, len(queue)))]
             backlog.bytes -= sum(map(_size, backlog.batch))
             if len(queue) <= self._batch_max and backlog.bytes <= QUEUED_BYTES_MAX:
                 unit.full = False
             unit.running += 1
+            if is_exhausted(backlog.batch[0], self._failures):
+                give_up(backlog.batch[0], self._failures, self)
+                continue
             self._started[unit.topic, unit.partition] = backlog
             return backlog.batch[0]
         return None
@@ -196,7 +203,8 @@ class DatabaseSource:
         return is_held(message)
 
     async def start(self, message: Delivered[Any]) -> bool:
-        return True
+        """Mark the first message of a batch. After a crash it runs alone, and the batches grow again."""
+        return await self._suspects.start(message)
 
     def drain(self) -> None:
         """Do nothing: a partition is handed over as a whole."""
@@ -211,6 +219,7 @@ class DatabaseSource:
             self._finish(backlog, len(backlog.batch))
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        self._member.count_failure(message, delay_s)
         message.attempt += 1
         self._roll_back(self._backlogs[message.held], delay_s, batch_size=1)
 
@@ -253,6 +262,8 @@ class DatabaseSource:
                 await asyncio.wait(self._recoveries, timeout=CLOSE_S)
             await self._failures.close()
         finally:
+            for unit in self._member.units.values():
+                self._suspects.end_all(unit)
             for task in self._recoveries:
                 task.cancel()
             await self._member.close()
@@ -269,6 +280,7 @@ class DatabaseSource:
 
     def dropped(self, unit: AssignedUnit) -> None:
         self._runner.revoked(unit)
+        self._suspects.end_all(unit)
         self._forget(unit)
 
     def _forget(self, unit: AssignedUnit) -> None:
@@ -318,6 +330,7 @@ class DatabaseSource:
     def _finish(self, backlog: _Backlog, count: int, delay_s: float = 0.0) -> None:
         """End the transaction. The first ``count`` messages are acknowledged, and the rest are queued again."""
         unit, batch, backlog.batch = backlog.unit, backlog.batch, []
+        self._suspects.end_all(unit)
         for message in batch[:count]:
             unit.progress.open.pop(message.offset, None)
             backlog.stored_offset = message.offset + 1

@@ -144,10 +144,9 @@ class BlockingMonitor:
         if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
             logger.warning(
-                "the handler of %s blocked the event loop for %.1f s; after session_timeout (%g s), a consumer of "
-                "a topic without queues loses its messages. Use threads=True with a plain function, or "
-                "asyncio.to_thread",
-                location(messages[0]), duration_s, self._session_s,
+                "the handler of %s blocked the event loop for %.1f s, which delays all other handlers. "
+                "Use threads=True with a plain function, or asyncio.to_thread",
+                location(messages[0]), duration_s,
             )  # fmt: skip
         for earlier in self.attempts.values():
             earlier.expires_at += duration_s

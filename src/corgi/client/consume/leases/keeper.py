@@ -14,26 +14,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.client.consume.loop_watcher import stand_in_for, watch_loop
 from corgi.client.core.queue_workers import LEASE_CHECK_S, Attachment, Listener, QueueWorkers
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_messages import Taken
 
 logger = logging.getLogger("corgi.client")
 
-CHECK_S = 0.25  # between checks of the event loop, or less for short sessions
-CHECKS_PER_SESSION = 12
 BLOCKED_S = 1.5 * LEASE_CHECK_S  # a running loop advances the workers more often than this
 OVERDUE_SHARE = 0.5  # of the session timeout; a heartbeat is due after a third
 STOP_CHECK_S = 0.01
-
-_watchers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Watcher] = weakref.WeakKeyDictionary()
 
 
 class Keepable(Listener, Protocol):
@@ -44,57 +40,12 @@ class Keepable(Listener, Protocol):
 
 def keep_leases(shell: Shell, session_s: float) -> None:
     """Watch the client's event loop until the client is closed."""
-    if shell.sibling is not None:
-        watcher = _watchers.get(shell.loop)
-        if watcher is None or not watcher.add(shell, shell.sibling, session_s):
-            watcher = _watchers[shell.loop] = _Watcher()
-            watcher.add(shell, shell.sibling, session_s)
-            threading.Thread(target=watcher.run, args=(shell.loop,), name="corgi-leases", daemon=True).start()
-
-
-class _Watcher:
-    """Watches one event loop. A thread for each of its clients would starve it of the GIL."""
-
-    def __init__(self) -> None:
-        self._keepers: dict[Shell, _Keeper] = {}
-        self._lock = threading.Lock()
-        self._interval_s = CHECK_S
-        self._ended = False
-
-    def add(self, shell: Shell, sibling: Callable[[], Shell], session_s: float) -> bool:
-        """Return False if the watcher has ended."""
-        with self._lock:
-            if not self._ended and shell not in self._keepers:
-                self._keepers[shell] = _Keeper(shell, sibling)
-            self._interval_s = min(self._interval_s, session_s / CHECKS_PER_SESSION)
-            return not self._ended
-
-    def run(self, loop: asyncio.AbstractEventLoop) -> None:
-        pause, responded = threading.Event(), threading.Event()
-        responded.set()
-        while keepers := self._open_keepers(loop):
-            if responded.is_set():
-                responded.clear()
-                with suppress(RuntimeError):  # the loop has just been closed
-                    loop.call_soon_threadsafe(responded.set)
-            else:
-                for keeper in keepers:
-                    keeper.check()
-            pause.wait(self._interval_s)
-
-    def _open_keepers(self, loop: asyncio.AbstractEventLoop) -> list[_Keeper]:
-        with self._lock:
-            closed = loop.is_closed()
-            for shell in [shell for shell in self._keepers if closed or shell.core.closed]:
-                del self._keepers[shell]
-            self._ended = not self._keepers
-            return list(self._keepers.values())
+    watch_loop(shell, _Keeper, session_s)
 
 
 class _Keeper:
-    def __init__(self, shell: Shell, sibling: Callable[[], Shell]) -> None:
+    def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._sibling = sibling
         self._workers = shell.core.queue_workers
         self._thread: threading.Thread | None = None
         self._marking = threading.Lock()
@@ -135,12 +86,9 @@ class _Keeper:
             logger.warning("the leases cannot be renewed while the event loop is blocked: %s", error)
 
     async def _stand_in_until_resumed(self, twins: list[_Twin]) -> None:
-        shell = self._sibling()
+        shell = stand_in_for(self._shell)
         workers = self._stand_in = shell.core.queue_workers
         workers.stand_in_for(self._workers)
-        known, routing = self._shell.core.routing, shell.core.routing
-        routing.cluster, routing.incarnation = known.cluster, known.incarnation  # the twins end in another history
-        routing.addresses = known.addresses  # the initial ones may be gone
         try:
             shell.core.start()
             for twin in twins:

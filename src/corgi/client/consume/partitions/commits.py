@@ -11,6 +11,7 @@ from corgi.base.limits import KIB
 from corgi.base.trace_records import HANDLED_RANGES_MAX, CommitDetail
 from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit
 from corgi.client.consume.result_batches import ResultBatches, size_of
+from corgi.client.core.unit_notes import NO_NOTES, encode_notes, notes_of
 from corgi.client.publish.transactions import PartitionKey
 from corgi.wire.group_bounds import RESULTS_MAX
 from corgi.wire.group_messages import CommitEntry
@@ -25,10 +26,11 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
     taken = [] if unit.reset else _take(unit.finished, load)  # a transaction cannot move an offset back
     for one in taken:
         unit.progress.done(one.offset)
-    checkpoint = unit.progress.checkpoint()
-    if checkpoint == unit.committed and not taken and not unit.reset and not unit.handed:
+    offset, ranges = checkpoint = unit.parked.checkpoint(unit.progress)
+    notes = notes_of(offset, unit.progress, unit.counts, unit.parked)
+    if checkpoint == unit.committed and notes == unit.notes and not taken and not unit.reset and not unit.handed:
         return None
-    offset, ranges = checkpoint
+    unit.notes = notes
     parts = load.parts()
     two_phase = len(parts) > RESULTS_MAX or any(part.group != group for part in parts)
     entry = CommitEntry(
@@ -39,7 +41,7 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
         unit.version,
         Offset(offset),
         ranges,
-        unit.metadata,
+        unit.metadata if notes is NO_NOTES else encode_notes(notes, unit.version + 1),
         unit.reset,
         _detail(unit, checkpoint, taken),
     )

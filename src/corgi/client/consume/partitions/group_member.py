@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from math import ceil
 from typing import Any, Protocol
 
 from corgi.base.errors import CorgiError
@@ -25,8 +26,10 @@ from corgi.client.consume.delivered import (
     UnitSettler,
     UnitState,
 )
+from corgi.client.consume.loop_watcher import watch_loop
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.committer import Committer
+from corgi.client.consume.partitions.heartbeat_keeper import HeartbeatKeeper
 from corgi.client.consume.partitions.idle_warnings import warn_while_idle
 from corgi.client.consume.partitions.pending_results import until_stored
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
@@ -95,7 +98,7 @@ class GroupMember:
         self._settler = settler
         self.start_offsets = StartOffsets(shell, options.member.group, options.required, options.start, origin)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._draining: dict[AssignedUnit, asyncio.TimerHandle] = {}
+        self._revoked: dict[AssignedUnit, asyncio.TimerHandle] = {}
         self._positions_timer: asyncio.TimerHandle | None = None
         self._progressed: asyncio.Event = asyncio.Event()
         self._followed: Mapping[str, TopicId] | None = None
@@ -127,6 +130,7 @@ class GroupMember:
         if options.semantics == "exactly_once":
             shell.before_lookup[self._until_stored] = None
         if not shell.loop.is_closed():
+            watch_loop(shell, HeartbeatKeeper, options.member.session_ms / 1000)
             self._start(warn_while_idle(shell, self.membership, lambda: not self.units))
         shell.wake()
 
@@ -204,6 +208,25 @@ class GroupMember:
         unit.has_copies |= failure is not None and bool(results)
         self.committer.touch(unit, now=True)
 
+    def count_failure(self, message: Delivered[Any], delay_s: float) -> None:
+        """Store with the next commit that a message's attempt has failed, and when its next one is due."""
+        unit: AssignedUnit = message.held
+        unit.counts.fail(message.offset, message.attempt, ceil(self._shell.wall() + delay_s))
+        self.committer.touch(unit)
+
+    async def commit_now(self, unit: AssignedUnit) -> None:
+        """Wait until the unit's present progress and notes are committed, or the unit is gone."""
+        version = unit.version + 1 + (unit.in_flight is not None)
+        self.committer.touch(unit, now=True)
+        while unit.version < version and not self.committer.idle(unit):
+            self._progressed.clear()
+            await self._progressed.wait()
+
+    def rewind(self, unit: AssignedUnit) -> None:
+        """Let the unit's running messages finish, and then start it again at its checkpoint."""
+        if unit.state is UnitState.ACTIVE:
+            self._drain(unit)
+
     async def _until_stored(self, topic: TopicId, key: bytes) -> None:
         await until_stored(self.units.values(), self._progressed, topic, key)
 
@@ -246,6 +269,7 @@ class GroupMember:
         for unit in [one for one in stream.units.values() if one.state is UnitState.ACTIVE]:
             self._listener.dropped(unit)
             unit.lanes = type(unit.lanes)()
+            unit.failing.clear()
             unit.finished.clear()
             unit.handed.clear()
             unit.begin(offset)
@@ -265,7 +289,9 @@ class GroupMember:
     def gained(self, key: Unit, assigned: Assigned) -> None:
         unit = self._hold(key, assigned)
         found = self.start_offsets.known(unit, assigned)
-        if found is None:
+        if assigned.is_orphaned:
+            self._begin_later(unit, self.start_offsets.read(unit, self.membership.member, is_orphaned=True))
+        elif found is None:
             self._begin_later(unit, self.start_offsets.find(unit, assigned.offset))
         else:
             self._begin(unit, found)
@@ -282,12 +308,9 @@ class GroupMember:
         if unit.state is UnitState.STARTING:
             self._release(unit)
             return
-        unit.state = UnitState.DRAINING
         grace_s = self.options.member.rebalance_ms / 1000 * 0.8
-        self._draining[unit] = self._shell.loop.call_later(grace_s, self._give_up, unit)
-        self._listener.drained(unit)
-        self.committer.touch(unit, now=True)
-        self._shell.loop.call_soon(self._check_drained, unit)
+        self._revoked[unit] = self._shell.loop.call_later(grace_s, self._give_up, unit)
+        self._drain(unit)
 
     def lost(self, key: Unit) -> None:
         unit = self.units.get(key)
@@ -310,7 +333,7 @@ class GroupMember:
 
     def fenced(self, unit: AssignedUnit) -> None:
         self.lost_units += 1
-        if unit.state is UnitState.DRAINING:
+        if unit in self._revoked:
             self._give_away(unit)
             return
         self._drop(unit)
@@ -318,7 +341,7 @@ class GroupMember:
 
     def moved(self, unit: AssignedUnit) -> None:
         """Abandon the work in flight and restart at the committed offset, or leave that to the unit's next owner."""
-        if unit.state is UnitState.DRAINING:
+        if unit in self._revoked:
             self._give_away(unit)
             return
         unit.in_flight = None
@@ -416,7 +439,8 @@ class GroupMember:
             return
         unit.committed = (found.offset, found.ranges) if found.committed else None
         unit.not_before_ms = found.not_before_ms
-        unit.begin(found.offset, found.ranges)
+        notes = unit.notes if found.committed else unit.notes._replace(parked_end=0, parked=())
+        unit.begin(found.offset, found.ranges, notes, found.suspects_end)
         if found.decided:
             unit.reset = True
             self.committer.touch(unit, now=True)
@@ -447,10 +471,20 @@ class GroupMember:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def _drain(self, unit: AssignedUnit) -> None:
+        unit.state = UnitState.DRAINING
+        self._listener.drained(unit)
+        self.committer.touch(unit, now=True)
+        self._shell.loop.call_soon(self._check_drained, unit)
+
     def _check_drained(self, unit: AssignedUnit) -> None:
         self._progressed.set()
-        if unit.state is UnitState.DRAINING and not unit.running and self.committer.idle(unit):
+        if unit.state is not UnitState.DRAINING or unit.running or not self.committer.idle(unit):
+            return
+        if unit in self._revoked:
             self._release(unit)
+        elif not self._closing:
+            self.moved(unit)
 
     def _give_up(self, unit: AssignedUnit) -> None:
         """Release a unit whose rebalance timeout has expired, although messages are still running."""
@@ -467,7 +501,7 @@ class GroupMember:
         self.membership.released(unit.key)
 
     def _drop(self, unit: AssignedUnit, *, notified: bool = False) -> None:
-        timer = self._draining.pop(unit, None)
+        timer = self._revoked.pop(unit, None)
         if timer is not None:
             timer.cancel()
         if self.units.get(unit.key) is unit:

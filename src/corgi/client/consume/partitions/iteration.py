@@ -202,6 +202,7 @@ class GroupIteration:
         return is_held(message)
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        self.member.count_failure(message, delay_s)
         message.verdict = REQUEUED
         message.held.running -= 1
         again = replace(message, value=stored_value(message), attempt=message.attempt + 1, verdict=None)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Hashable, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from typing import Any
 
@@ -22,7 +22,9 @@ from corgi.client.consume.delivered import AssignedUnit, Delivered, InFlightComm
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions import streams
+from corgi.client.consume.partitions.crash_suspects import CrashSuspects, give_up, has_crashed, is_exhausted
 from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.partitions.parking import FAILING_S, park_failing_keys
 from corgi.client.consume.source import SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
@@ -55,12 +57,13 @@ class PartitionSource:
         self._by_partition = order == "partition"
         self._at_most_once = options.semantics == "at_most_once"
         self._rotation: deque[AssignedUnit] = deque()  # the units that have ready messages
-        self._retries: dict[int, asyncio.TimerHandle] = {}  # by the message's id()
+        self._retries: dict[AssignedUnit, dict[int, asyncio.TimerHandle]] = {}  # then by offset
         self._uncommitted = 0  # at most once: messages that wait for their offsets to be committed
         self._may_have_more = True
         self._acks_until_recheck = 0  # 0 unless reading has stopped at the limit of unsettled messages
         self._closing = False
         self._member = GroupMember(shell, options, self, None)
+        self._suspects = CrashSuspects(shell, self._member)
 
     def follow(self, routes: Sequence[TopicRoute]) -> None:
         self._member.follow({route.name: route.topic for route in routes})
@@ -115,7 +118,7 @@ class PartitionSource:
         batch: list[Delivered[Any]] = []
         while self._rotation and len(batch) < limit:
             head = self._rotation[0].ready[0]
-            alone = runs_alone(head, self._failures.policy)
+            alone = runs_alone(head, self._failures.policy) or has_crashed(head)
             if alone and batch:
                 break
             batch.append(self._start_next())
@@ -123,6 +126,8 @@ class PartitionSource:
                 break
             if followers and head.attempt == 1 and (waiting := self._followers(head)):
                 taken = list(islice(waiting, limit - len(batch)))
+                if head.held.counts.crashed:
+                    taken = list(takewhile(lambda one: not has_crashed(one), taken))
                 head.held.batched.update([message.offset for message in taken])
                 head.held.running += len(taken)
                 batch += taken
@@ -138,6 +143,7 @@ class PartitionSource:
 
     def put_back(self, message: Delivered[Any]) -> None:
         unit: AssignedUnit = message.held
+        self._suspects.end(unit, message.offset)
         if message.offset in unit.batched:
             unit.batched.remove(message.offset)
         else:
@@ -148,7 +154,7 @@ class PartitionSource:
         return is_held(message)
 
     async def start(self, message: Delivered[Any]) -> bool:
-        return True
+        return self._at_most_once or await self._suspects.start(message)
 
     def drain(self) -> None:
         """Do nothing: a partition is handed over as a whole."""
@@ -165,9 +171,14 @@ class PartitionSource:
         self._leave_lane(message, unit)
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        unit: AssignedUnit = message.held
+        self._suspects.end(unit, message.offset)
+        self._member.count_failure(message, delay_s)
+        if delay_s * message.attempt >= FAILING_S:
+            self._note_failing(message)
         message.attempt += 1
         self._schedule(message, delay_s)
-        self._stopped_running(message.held)
+        self._stopped_running(unit)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
@@ -188,9 +199,8 @@ class PartitionSource:
             await self._failures.close()  # first, because messages in the lanes can wait for a dead letter
         finally:
             for unit in list(self._member.units.values()):
+                self._suspects.end_all(unit)
                 self.drained(unit)
-            for timer in self._retries.values():
-                timer.cancel()
             await self._member.close()
 
     # MemberListener
@@ -205,6 +215,8 @@ class PartitionSource:
             self._rotation.remove(unit)
         unstarted = [*unit.ready, *unit.lanes.take_waiting(), *unit.handed]
         unit.ready.clear()
+        for timer in self._retries.pop(unit, {}).values():
+            timer.cancel()
         unit.full = False
         self._may_have_more = True
         if self._at_most_once:
@@ -213,6 +225,7 @@ class PartitionSource:
             self._member.uncommit_unstarted(unstarted)
 
     def dropped(self, unit: AssignedUnit) -> None:
+        self._suspects.end_all(unit)
         self.drained(unit)
         self._failures.refresh_topics()
         self._listener.revoked(unit)
@@ -224,6 +237,7 @@ class PartitionSource:
                 self._member.uncommit_unstarted(commit.handed)
             else:
                 self._admit(commit.handed)
+        self._park(unit, at_limit=False)
         self.notify()
 
     def copy_refused(self) -> None:
@@ -240,6 +254,8 @@ class PartitionSource:
                 self._member.fail(error)
                 return
             self._acks_until_recheck = RECHECK_ACKS if messages is None else 0
+            if not messages and self._retries and self._park_all(at_limit=messages is None):
+                continue
             if not messages:
                 self._may_have_more = False
                 return
@@ -262,12 +278,41 @@ class PartitionSource:
             self._schedule(message, wait_s)
         return wait_s <= 0
 
+    def _park_all(self, *, at_limit: bool) -> bool:
+        """Return whether that has made space for more messages."""
+        return sum([self._park(unit, at_limit=at_limit) for unit in self._member.units.values()]) > 0
+
+    def _park(self, unit: AssignedUnit, *, at_limit: bool) -> bool:
+        has_dropped = park_failing_keys(unit, at_limit=at_limit)
+        if has_dropped:
+            self._member.committer.touch(unit)
+        return has_dropped
+
+    def _note_failing(self, message: Delivered[Any]) -> None:
+        if self._by_key:
+            message.held.failing[message.offset] = message
+
+    def _is_held_back(self, message: Delivered[Any]) -> bool:
+        """Continue an earlier owner's attempts of a message that has its lane. Return False if it may start now."""
+        unit: AssignedUnit = message.held
+        if is_exhausted(message, self._failures):
+            unit.running += 1
+            give_up(message, self._failures, self)
+            return True
+        wait_s = unit.counts.of(message.offset).due_s - self._shell.wall()
+        self._note_failing(message)
+        if wait_s > 0:
+            self._schedule(message, wait_s)
+        return wait_s > 0
+
     def _admit(self, messages: Sequence[Delivered[Any]]) -> None:
         count = 0
         for message in messages:
             unit: AssignedUnit = message.held
             lane = message.key if self._by_key else 0 if self._by_partition else None
             if lane is None or unit.lanes.enter(lane, message):
+                if message.attempt > 1 and self._is_held_back(message):
+                    continue
                 ready = unit.ready
                 if not ready:
                     self._rotation.append(unit)
@@ -277,6 +322,12 @@ class PartitionSource:
         self._listener.notify(count)
 
     def _leave_lane(self, message: Delivered[Any], unit: AssignedUnit) -> None:
+        if message._suspect:
+            self._suspects.end(unit, message.offset)
+        if message.offset in unit.failing:
+            del unit.failing[message.offset]
+            if unit.parked.has_dropped(message.offset):
+                self._member.rewind(unit)
         unit.running -= 1
         if unit.state is not UnitState.ACTIVE:
             if unit.state is UnitState.DRAINING and not unit.running:
@@ -308,10 +359,15 @@ class PartitionSource:
             self._member.finished(unit)
 
     def _schedule(self, message: Delivered[Any], delay_s: float) -> None:
-        self._retries[id(message)] = self._shell.loop.call_later(delay_s, self._resume, message)
+        if message.held.may_begin():
+            timer = self._shell.loop.call_later(delay_s, self._resume, message)
+            self._retries.setdefault(message.held, {})[message.offset] = timer
 
     def _resume(self, message: Delivered[Any]) -> None:
-        del self._retries[id(message)]
+        timers = self._retries[message.held]
+        del timers[message.offset]
+        if not timers:
+            del self._retries[message.held]
         self._make_next(message)
 
     def _make_next(self, message: Delivered[Any]) -> None:

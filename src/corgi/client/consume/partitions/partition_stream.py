@@ -20,7 +20,7 @@ from corgi.client.transport.shell import Shell
 class PartitionStream:
     """The stream of one partition. ``units`` holds its assigned units by slice.
 
-    ``filtered`` receives a unit that has advanced past messages which its consumer group's filter leaves out.
+    ``filtered`` receives a unit that has advanced past messages which are complete, or which its filter leaves out.
     """
 
     def __init__(
@@ -167,6 +167,9 @@ class PartitionStream:
         copies = (retried_for(None, one) for one in records if one.headers)
         if self.subscription is not None and (self.subscription.filter or any(copies)):
             records = self._matching(unit, records, self.subscription)
+        if records and records[0].offset < unit.parked.end:
+            records = [record for record in records if not unit.parked.is_complete(record.offset, record.key)]
+            self._filtered(unit)
         offsets = [record.offset for record in records]
         progress.slices = self._slices
         wanted = progress.register_received(offsets, position)
@@ -174,7 +177,7 @@ class PartitionStream:
             chosen = set(wanted)
             records = [record for record in records if record.offset in chosen]
         topic, partition = self.key
-        return [
+        messages = [
             Delivered(
                 topic,
                 partition,
@@ -190,3 +193,8 @@ class PartitionStream:
             )
             for record in records
         ]
+        if messages and messages[0].offset < unit.counts.restored_end:
+            for message in messages:
+                message.attempt = unit.counts.of(message.offset).failed + 1
+                message._suspect = unit.counts.take_suspect(message.offset)
+        return messages

@@ -37,6 +37,7 @@ class StartOffset(NamedTuple):
         committed: The offset is the committed one.
         decided: Commit it even if no message arrives, so that the next owner starts at the same place.
         not_before_ms: Skip messages older than this, unless it is -1.
+        suspects_end: The end of the partition, if a message before it may have killed the previous owner.
     """
 
     offset: int
@@ -44,6 +45,7 @@ class StartOffset(NamedTuple):
     committed: bool = False
     decided: bool = False
     not_before_ms: int = -1
+    suspects_end: int = 0
 
 
 FIRST = StartOffset(0)
@@ -98,13 +100,14 @@ class StartOffsets:
             return StartOffset(found, decided=offset > found)  # the cursor follows the origin, even backwards
         return await self._from_start(unit)
 
-    async def read(self, unit: AssignedUnit, member: str) -> StartOffset:
+    async def read(self, unit: AssignedUnit, member: str, *, is_orphaned: bool = False) -> StartOffset:
         """Read the unit's cursor and find its start. Raises "consumer-fenced" if it has been reassigned."""
         cursor = await self._cursor(unit)
         if (cursor.owner_epoch, cursor.member) != (unit.owner_epoch, member):
             raise CorgiError("consumer-fenced")
-        unit.version = cursor.version
-        return self.known(unit, cursor) or await self.find(unit, cursor.offset)
+        unit.take_cursor(cursor.version, cursor.metadata)
+        found = self.known(unit, cursor) or await self.find(unit, cursor.offset)
+        return found._replace(suspects_end=cursor.end) if is_orphaned else found
 
     async def is_new(self, unit: AssignedUnit) -> bool:
         """Return whether the partition was added after the group started."""

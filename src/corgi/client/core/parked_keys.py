@@ -1,0 +1,95 @@
+"""The failing keys of a unit on a plain topic whose later messages were dropped from memory, so that others continue.
+
+A key's *head* is its failing message, and its *followers* wait behind that. They would fill the consumer's memory and
+the ranges of its checkpoint, and so stop the partition.
+
+1. The consumer *parks* the failing keys: it drops their followers below the *cut*, the first other unfinished message.
+2. Its checkpoint then stays at the oldest head, and has no range below the cut. So it covers no dropped message.
+3. The notes of that checkpoint say what its ranges cannot: everything below ``end`` is complete, except each parked key
+   from some offset on.
+4. When a head is finished, the unit starts again at its checkpoint, as for a new owner, and skips what is complete.
+
+Invariant: a reader that ignores the notes repeats messages, and loses none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
+
+from corgi.client.core.progress import RANGES_MAX, Progress, Range
+
+PARKED_MAX = 100  # per unit; their notes must fit in a checkpoint's metadata
+Unfinished = tuple[int, int | None]  # an offset, and the digest of the key whose later messages are unfinished too
+
+
+class ParkedKeys:
+    """The parked keys of one unit, including those of earlier owners. Nothing is known from ``end`` on."""
+
+    __slots__ = ("_cut", "_heads", "_keyless", "_keys", "_with_dropped", "end")
+
+    def __init__(self, end: int = 0, unfinished: Iterable[Unfinished] = ()) -> None:
+        self.end = end
+        self._keys: dict[int, int] = {}  # the first unfinished offset, by digest
+        self._keyless: set[int] = set()
+        self._cut = 0
+        self._heads: dict[int, int | None] = {}  # the digests of this owner's heads, by offset
+        self._with_dropped: set[int] = set()  # the heads whose followers must be read again
+        self._add(unfinished)
+
+    def is_complete(self, offset: int, key: bytes | None) -> bool:
+        """Return whether a newly read message was finished before."""
+        if offset >= self.end or offset in self._keyless:
+            return False
+        return key is None or offset < self._keys.get(_digest(key), self.end)
+
+    def has_dropped(self, head: int) -> bool:
+        """Return whether followers of the message at this offset must be read again."""
+        return head in self._with_dropped
+
+    def cut_for(self, progress: Progress, heads: Mapping[int, object], followers: Iterable[int]) -> int | None:
+        """Return the offset below which these heads' followers can be dropped, or None if it would not advance."""
+        waiting, count, cut = set(followers), 0, progress.position
+        for offset in progress.open:
+            count += offset in heads
+            if count > PARKED_MAX or not (offset in heads or offset in waiting):
+                cut = offset
+                break
+        return cut if cut > self._cut and min(waiting, default=cut) < cut else None
+
+    def park(self, cut: int, heads: Mapping[int, bytes | None], with_dropped: Iterable[int]) -> None:
+        """Record that only these ``heads`` and their followers are unfinished below the cut. The values are keys."""
+        self._cut, self.end = cut, max(self.end, cut)
+        still_unread = self._keys.items() if cut < self.end else ()
+        self._keys = {digest: max(first, cut) for digest, first in still_unread}
+        self._keyless = {offset for offset in self._keyless if offset >= cut}
+        self._heads = {offset: None if key is None else _digest(key) for offset, key in heads.items()}
+        self._with_dropped.update(with_dropped)
+        self._add(self._heads.items())
+
+    def checkpoint(self, progress: Progress) -> tuple[int, tuple[Range, ...]]:
+        """Return the checkpoint of ``progress`` without the dropped messages, which that takes for complete."""
+        offset, ranges = progress.checkpoint()
+        if not self._with_dropped:
+            return offset, ranges
+        first_unfinished = min(offset, *[head + (head not in progress.open) for head in self._with_dropped])
+        above_cut = [(max(first, self._cut), end) for first, end in ((0, offset), *ranges) if end > self._cut]
+        return first_unfinished, tuple(above_cut[:RANGES_MAX])
+
+    def unfinished(self, progress: Progress) -> list[Unfinished]:
+        """Return what is unfinished below ``end``, unless the checkpoint covers it."""
+        finished = {head: digest for head, digest in self._heads.items() if head not in progress.open}
+        keys = self._keys | {digest: head + 1 for head, digest in finished.items() if digest is not None}
+        keyless = [(offset, None) for offset in sorted(self._keyless - finished.keys())]
+        return [*[(first, digest) for digest, first in keys.items()], *keyless]
+
+    def _add(self, unfinished: Iterable[Unfinished]) -> None:
+        for offset, digest in unfinished:
+            if digest is None:
+                self._keyless.add(offset)
+            else:
+                self._keys[digest] = offset
+
+
+def _digest(key: bytes) -> int:
+    return int.from_bytes(blake2b(key, digest_size=8).digest())

@@ -1,0 +1,210 @@
+"""Attempts and crashes on plain topics, and keys that keep failing. They outlast a worker."""
+
+import asyncio
+from collections import Counter, defaultdict
+from contextlib import asynccontextmanager
+
+import pytest
+from tests.client.consume.runner_variants import MemoryStore
+
+import corgi
+from corgi.client.consume.partitions import parking, streams
+from waiting import eventually
+
+DAY_S = 86_400
+
+
+@asynccontextmanager
+async def worker(mq, handler, topic, *, run="run", **options):
+    """Run a worker with a client of its own during the block. It yields a function that kills it."""
+    client, stop = await corgi.connect(mq.servers), asyncio.Event()
+    running = asyncio.create_task(getattr(client, run)(handler, topic, group="g", stop=stop, **options))
+
+    def kill():
+        client._shell.kill()
+        running.cancel()
+
+    yield kill
+    stop.set()
+    await asyncio.gather(running, return_exceptions=True)
+    if not running.cancelled():
+        running.result()
+        await client.close()
+
+
+async def dead_letters(mq, topic):
+    return [letter async for letter in mq.dead_letters(topic, group="g").unresolved()]
+
+
+async def test_attempts_and_backoff_survive_a_restart(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"bad", key="k")
+    now, attempts = asyncio.get_running_loop().time, []
+
+    async def fail(message):
+        attempts.append((message.attempt, now()))
+        raise ConnectionError
+
+    for _ in range(30):
+        async with worker(mq, fail, name, attempts=3, backoff="20s"):
+            await asyncio.sleep(3)
+    assert [number for number, _ in attempts] == [1, 2, 3]
+    assert attempts[1][1] - attempts[0][1] > 13
+    assert [letter.attempts for letter in await dead_letters(mq, name)] == [3]
+
+
+async def test_iteration_continues_the_attempts(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"bad")
+    attempts = []
+    for _ in range(3):
+        async with mq.subscribe(name, group="g") as messages, await anext(messages) as message:
+            attempts.append(message.attempt)
+            raise ConnectionError
+    assert attempts == [1, 2, 3]
+
+
+async def test_reset_forgets_the_attempts(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"bad")
+    attempts = []
+
+    async def fail(message):
+        attempts.append(message.attempt)
+        raise ConnectionError
+
+    for _ in range(2):
+        async with worker(mq, fail, name, backoff="1h"):
+            await asyncio.sleep(3)
+        await mq.groups.reset("g", name, "earliest")
+    assert attempts == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"run": "run_batches"}, {"order": "none"}, {"semantics": "exactly_once"}, {"instance": "one"}]
+)
+async def test_only_the_message_that_crashes_workers_is_dead_lettered(mq, name, options):
+    await mq.topics.create(name, partitions=2)
+    values = [b"poison" if number == 7 else b"%d" % number for number in range(20)]
+    await mq.publish_many(name, [(value, value) for value in values])
+    handled, crashed = set(), asyncio.Event()
+
+    async def handle(given):
+        messages = given if isinstance(given, list) else [given]
+        await asyncio.sleep(0.01)
+        if any(message.value == b"poison" for message in messages):
+            crashed.set()
+            kill()
+        await asyncio.sleep(0.5)
+        handled.update(message.value for message in messages)
+
+    crashes = 0
+    for _ in range(8):
+        crashed.clear()
+        async with worker(mq, handle, name, attempts=2, **options) as kill:
+            await asyncio.sleep(40)
+        crashes += crashed.is_set()
+    assert crashes == 4  # one unmarked, one beside the others, and two alone
+    assert handled == set(values) - {b"poison"}
+    [letter] = await dead_letters(mq, name)
+    assert (letter.attempts, "its worker died" in letter.error) == (2, True)
+
+
+async def test_message_that_crashes_a_database_consumer_is_dead_lettered(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [b"poison" if number == 5 else b"good" for number in range(9)])
+    handled = set()
+
+    async def handle(message):
+        if message.value == b"poison":
+            kill()
+            await asyncio.Future()
+        handled.add(message.offset)
+
+    store = MemoryStore({}, handle, 1)
+    for _ in range(9):
+        async with worker(mq, store, name, run="run_in", attempts=2) as kill:
+            await asyncio.sleep(20)
+    assert handled == set(range(9)) - {5}
+    assert [letter.attempts for letter in await dead_letters(mq, name)] == [2]
+
+
+async def test_graceful_stop_of_a_suspect_uses_no_attempt(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"slow")
+    attempts = []
+
+    async def hang(message):
+        attempts.append(message.attempt)
+        await asyncio.Future()
+
+    for is_killed in (True, True, False, False):
+        async with worker(mq, hang, name, rebalance_timeout="1s") as kill:
+            await asyncio.sleep(20)
+            if is_killed:
+                kill()
+    assert attempts == [1, 1, 1, 1]
+
+
+@pytest.fixture
+def small_limits(monkeypatch):
+    monkeypatch.setattr(streams, "OPEN_MAX", 60)
+    monkeypatch.setattr(streams, "EXACT_OPEN_MAX", 30)
+    monkeypatch.setattr(parking, "FOLLOWERS_MIN", 10)
+
+
+@pytest.mark.parametrize("semantics", ["at_least_once", "exactly_once"])
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_failing_keys_stall_no_other_key(mq, name, small_limits, semantics, restarts):
+    await mq.topics.create(name, partitions=1)
+    keys = [b"a", b"b", b"good", None, b"fine"]
+    for first in range(0, 600, 20):
+        await mq.publish_many(name, [(keys[number % 5], b"%d" % number) for number in range(first, first + 20)])
+    failing, handled = {10, 3, 201}, defaultdict(list)
+
+    async def handle(message):
+        if message.offset in failing:
+            raise ConnectionError
+        handled[message.key].append(message.offset)
+
+    async def run_until(condition):
+        async with worker(mq, handle, name, semantics=semantics, backoff_max="4s", attempts=1000):
+            await eventually(condition, lambda: Counter({key: len(one) for key, one in handled.items()}), timeout_s=99)
+
+    async def heal():
+        await eventually(lambda: len(handled[b"fine"]) == 120, timeout_s=99)
+        assert (len(handled[b"a"]), len(handled[b"b"]), len(handled[None])) == (2, 40, 119)
+        for offset in (10, 3, 201):
+            await asyncio.sleep(10)
+            failing.remove(offset)
+
+    def is_finished():
+        return sum(map(len, handled.values())) >= 600
+
+    healing = asyncio.create_task(heal())
+    while restarts and not healing.done():
+        async with worker(mq, handle, name, semantics=semantics, backoff_max="4s", attempts=1000):
+            await asyncio.sleep(7)
+    await run_until(is_finished)
+    await healing
+    handled[None].sort()
+    assert handled == {key: list(range(first, 600, 5)) for first, key in enumerate(keys)}
+    assert (await mq.groups.describe("g")).lag == 0
+
+
+async def test_checkpoint_covers_no_parked_message(mq, name, small_limits):
+    await mq.topics.create(name, partitions=1)
+    for _ in range(10):
+        await mq.publish_many(name, [(b"bad", b""), (b"good", b"")] * 10)
+    good = []
+
+    async def handle(message):
+        if message.key == b"bad":
+            raise ConnectionError
+        good.append(message.offset)
+
+    async with worker(mq, handle, name):
+        await eventually(lambda: len(good) == 100, timeout_s=99)
+    [unit] = (await mq.groups.describe("g")).units
+    assert (unit.checkpoint, unit.ahead <= 30) == (0, True)
+    assert unit.lag >= 100

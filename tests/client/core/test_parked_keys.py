@@ -1,0 +1,88 @@
+"""Parked keys and their notes, against a consumer that remembers every finished offset."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from corgi.client.core.attempt_counts import AttemptCounts, Count, Mark
+from corgi.client.core.parked_keys import PARKED_MAX, ParkedKeys
+from corgi.client.core.progress import Progress
+from corgi.client.core.unit_notes import COUNTS_MAX, NO_NOTES, decode_notes, encode_notes, notes_of
+from corgi.wire.group_bounds import METADATA_CHARS_MAX
+
+
+class Consumer:
+    """Reads, finishes and parks as a worker does. ``finished`` is the truth."""
+
+    def __init__(self, keys):
+        self.keys, self.finished = keys, set()
+        self.progress, self.parked = Progress(0), ParkedKeys()
+
+    def read(self, count):
+        end = min(self.progress.position + count, len(self.keys))
+        offsets = range(self.progress.position, end)
+        self.progress.register_received([at for at in offsets if not self.parked.is_complete(at, self.keys[at])], end)
+
+    def heads(self):
+        lanes = {}
+        for offset in self.progress.open:
+            lanes.setdefault(self.keys[offset] or offset, []).append(offset)
+        return {head: followers for head, *followers in lanes.values()}
+
+    def finish(self, choice):
+        if heads := list(self.heads()):
+            head = heads[choice % len(heads)]
+            assert head not in self.finished
+            assert all(
+                at in self.finished for at in range(head) if self.keys[head] and self.keys[at] == self.keys[head]
+            )
+            self.finished.add(head)
+            self.progress.done(head)
+            if self.parked.has_dropped(head):
+                self.restart(0)
+
+    def park(self, choice):
+        heads = {at: rest for at, rest in self.heads().items() if choice >> at % 4 & 1 or self.parked.has_dropped(at)}
+        cut = self.parked.cut_for(self.progress, heads, [at for rest in heads.values() for at in rest])
+        if cut is not None:
+            dropped = {head: [at for at in rest if at < cut] for head, rest in heads.items() if head < cut}
+            for offset in [at for offsets in dropped.values() for at in offsets]:
+                self.progress.done(offset)
+            self.parked.park(cut, {head: self.keys[head] for head in dropped}, filter(dropped.get, dropped))
+
+    def restart(self, _):
+        offset, ranges = self.parked.checkpoint(self.progress)
+        assert {at for first, end in ((0, offset), *ranges) for at in range(first, end)} <= self.finished
+        bounds = [offset, *[bound for one in ranges for bound in one]]
+        assert bounds == sorted(set(bounds))
+        notes = notes_of(offset, self.progress, AttemptCounts(), self.parked)
+        self.progress, self.parked = Progress(offset, ranges), decode_notes(encode_notes(notes, 7), 7).parked_keys()
+
+
+@given(
+    st.lists(st.sampled_from([b"a", b"a", b"b", b"c", None]), min_size=20, max_size=40),
+    st.lists(
+        st.tuples(st.sampled_from(["read", "finish", "park", "park", "restart"]), st.integers(0, 15)), min_size=40
+    ),
+)
+def test_each_message_is_finished_once_and_in_key_order(keys, steps):
+    consumer = Consumer(keys)
+    for step, choice in [*steps, *[("read", 40), ("finish", 0)] * len(keys)]:
+        getattr(consumer, step)(choice)
+    assert consumer.finished == set(range(len(keys)))
+
+
+def test_largest_notes_fit_in_the_metadata():
+    base, step = 2**60, 2**24
+    offsets = range(base, base + step * 2 * COUNTS_MAX, step)
+    counts = AttemptCounts([(offset, Count(1000, 2**32 - 1, Mark.WITH_OTHERS)) for offset in offsets], 1)
+    parked = ParkedKeys(offsets[-1], [(offset, 2**64 - 1 - offset) for offset in offsets[:PARKED_MAX]])
+    notes = notes_of(base, Progress(base), counts, parked)
+    metadata = encode_notes(notes, 2**60)
+    assert len(metadata) <= METADATA_CHARS_MAX
+    assert decode_notes(metadata, 2**60) == notes
+
+
+def test_foreign_or_outdated_metadata_has_no_notes():
+    notes = notes_of(0, Progress(0), AttemptCounts([(3, Count(2))]), ParkedKeys())
+    for metadata in ("", "text", "corgi-notes:é", "corgi-notes:abc", encode_notes(notes, 4)):
+        assert decode_notes(metadata, 5) is NO_NOTES
