@@ -44,7 +44,7 @@ async def main(url: str, servers: str) -> None:
         await mq.topics.create("deliveries", partitions=2, exist_ok=True)
         await mq.publish_many("deliveries", [(("apple", "pear", "fig")[n % 3], b"%d" % (n % 10)) for n in range(COUNT)])
         database = Database(engine)
-        await database.run(mq, book, "deliveries", group="stock", start="earliest", stop=done)
+        await database.run(mq, book, "deliveries", group="stock", stop=done)
     with engine.connect() as connection:
         for fruit, pieces in connection.execute(sa.select(stock).order_by(stock.c.fruit)):
             print(fruit, pieces)

@@ -27,7 +27,7 @@ async def work(
             stop.set()
         return result
 
-    return await mq.run(counted, "payments", group=group, semantics="exactly_once", start="earliest", stop=stop)
+    return await mq.run(counted, "payments", group=group, semantics="exactly_once", stop=stop)
 
 
 async def main(servers: str) -> None:

@@ -39,7 +39,6 @@ async def main(servers: str) -> None:
             deliver,
             "parcels",
             group="couriers",
-            start="earliest",
             concurrency=16,
             attempts=3,
             backoff="10ms",

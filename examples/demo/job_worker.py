@@ -66,7 +66,6 @@ async def work(servers: str, log: BinaryIO) -> None:
             handle,
             TOPIC,
             group=GROUP,
-            start="earliest",
             attempts=ATTEMPTS,
             backoff="200ms",
             backoff_max="1s",

@@ -46,14 +46,13 @@ class Shop:
         await self.mq.groups.set_filter("mail", "shop.orders", {"type": ["order.paid", "order.cancelled"]})
 
     async def work(self, **options) -> None:
-        options |= corgi.RETRY_FOR_A_DAY  # beside other options of `mq.run`, such as `stop`
         await asyncio.gather(
             self.orders.run(self.checkout, group="checkout", semantics="exactly_once", **options),
             self.orders.run(self.warehouse, group="warehouse", **options),
             self.orders.run(self.mail, group="mail", **options),
             self.invoices.run(self.render, group="workers", concurrency=8, **options),
             self.prices.run(self.quote, group="workers", **options),
-            self.mq.run(self.export, "shop.exports", group="workers", results=True, **options),
+            self.mq.run(self.export, "shop.exports", group="workers", **options),
         )
 
     # An order and its three services

@@ -151,7 +151,7 @@ async def result_that_is_too_large(mq):
     async def inflate(_):
         return "mail", bytes(3_000), "b"
 
-    return await outcome_of(run_until_drained(mq, inflate, "orders"))
+    return await outcome_of(run_until_drained(mq, inflate, "orders", attempts=2))
 
 
 async def crash_while_moving_to_an_existing_retry_topic(mq):

@@ -22,6 +22,7 @@ PAUSE_MAX_S = 2.0
 DRAWS_MAX = 200  # for one step
 THEMED_SHARE = 0.3  # of the seeds
 THEME_WEIGHT = 14
+DEFAULTS_SHARE = 0.6  # of the seeds, whose consumers pass no option for their start, their retries or their results
 IN_DOUBT_CODES = ("timeout", "no-quorum", "outcome-unknown")  # no fault here may cause one of the manual's exceptions
 # The share of the seeds that have each feature of the cluster.
 SITE_FEATURES = {"three_nodes": 0.15, "small_limits": 0.5, "chunks": 0.3, "objects": 0.15}
@@ -100,7 +101,7 @@ class Run(ABC):
             return Random(f"{seed}/{name}")
 
         theme = cls.theme_of(seed)
-        shares = SITE_FEATURES | dict.fromkeys(cls.features, 0.5)
+        shares = SITE_FEATURES | dict.fromkeys(cls.features, 0.5) | {"defaults": DEFAULTS_SHARE}
         shares |= {name: 1.0 for name in shares if name in theme}
         features = {name for name, share in shares.items() if name in forced or chance_of(name).random() < share}
         partitions = chance_of("partitions").choice((1, 1, 2, 3))

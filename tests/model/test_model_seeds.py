@@ -17,4 +17,4 @@ def pytest_generate_tests(metafunc):
 
 @pytest.mark.campaign
 def test_formerly_failing_seed_passes(seed):
-    assert model_of(seed).explore(seed, known_failures.is_triggered).failure is None
+    assert model_of(seed).explore(seed, known_failures.is_triggered, without=["defaults"]).failure is None

@@ -34,7 +34,7 @@ def sub(
     topic: str,
     /,
     *,
-    start: str = "latest",
+    start: str | None = None,
     count: int | None = None,
     until_end: Annotated[bool, Parameter(negative=())] = False,
     partition: Annotated[tuple[int, ...], Parameter(negative=())] = (),
@@ -82,7 +82,8 @@ def sub(
         The topic to read.
     start
         latest, earliest, an offset, a time with a zone (2026-01-31T12:00:00Z), or an age (30s, 10m, 2h, 7d).
-        With --group, it applies only to partitions without a committed offset.
+        The default is latest, or earliest with --group. There it applies only to partitions without a committed
+        offset.
     count
         Exit after this many messages.
     until_end
@@ -107,9 +108,9 @@ def sub(
     async def work() -> None:
         async with connected(cluster) as mq:
             if group is not None:
-                await reader.consume(mq, topic, start_of(start), group, concurrency)
+                await reader.consume(mq, topic, start_of("earliest" if start is None else start), group, concurrency)
                 return
-            await reader.run(mq, topic, start_of(start), partition, until_end=until_end)
+            await reader.run(mq, topic, start_of("latest" if start is None else start), partition, until_end=until_end)
 
     with decoder or contextlib.nullcontext():
         if count != 0:

@@ -5,3 +5,9 @@ class DefaultText(str):
     """A string that is compared with ``is``. Signatures and documentation show it as an ordinary string."""
 
     __slots__ = ()
+
+
+class DefaultNumber(int):
+    """The same for an integer."""
+
+    __slots__ = ()

@@ -25,7 +25,14 @@ from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
 from corgi.client.consume.handlers.batches import BatchHandler, BlockingBatchHandler
 from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
-from corgi.client.consume.options import BatchOptions, GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
+from corgi.client.consume.options import (
+    DEFAULT_START,
+    BatchOptions,
+    GroupOptions,
+    HandlerOptions,
+    QueueOptions,
+    ReceiverOptions,
+)
 from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.consume.receiver import Receiver
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
@@ -98,12 +105,12 @@ class Topic(Generic[V]):
         items: Iterable[V | tuple[Key, V] | Message[V]] | AsyncIterable[V | tuple[Key, V] | Message[V]],
         *,
         acks: Acks = "quorum",
+        return_errors: bool = False,
     ) -> Outcomes:
         """Like `Corgi.publish_many`. An invalid value raises `codec`, `in_doubt` if earlier ones were published."""
         check_items(items)
-        if isinstance(items, AsyncIterable):
-            return await self._mq.publish_many(self.name, self._encode_each_async(items), acks=acks)
-        return await self._mq.publish_many(self.name, self._encode_each(items), acks=acks)
+        encoded = self._encode_each_async(items) if isinstance(items, AsyncIterable) else self._encode_each(items)
+        return await self._mq.publish_many(self.name, encoded, acks=acks, return_errors=return_errors)
 
     @overload
     def subscribe(
@@ -120,7 +127,7 @@ class Topic(Generic[V]):
         self,
         *,
         group: str | None = None,
-        start: StartAt = "latest",
+        start: StartAt = DEFAULT_START,
         partitions: Iterable[int] | None = None,
         prefetch_bytes: int = 0,
         read: Read = "committed",
@@ -131,9 +138,8 @@ class Topic(Generic[V]):
             if options:
                 text = f"{', '.join(options)}: valid only for a consumer group"
                 raise CorgiError("invalid-argument", text, hint='group="..."')
-            return self._mq.open_subscription(
-                self.name, start_at(start), partitions, prefetch_bytes, self.decoded, read
-            )
+            position = start_at("latest" if start is DEFAULT_START else start)
+            return self._mq.open_subscription(self.name, position, partitions, prefetch_bytes, self.decoded, read)
         if partitions is not None:
             raise CorgiError("invalid-argument", "partitions cannot be chosen in a consumer group, which assigns them")
         merged = GroupOptions(start=start, prefetch_bytes=prefetch_bytes, read=read)

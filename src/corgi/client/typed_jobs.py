@@ -80,7 +80,7 @@ class JobTopic(Generic[V, R]):
         stop: asyncio.Event | None = None,
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
-        """Like `Corgi.run` with `results=True`. A job whose result cannot be encoded is dead-lettered."""
+        """Like `Corgi.run`, with typed results. A job whose result cannot be encoded is dead-lettered."""
         options["results"] = self._results
         return await self._mq.run(
             handler, self._name, group=group, concurrency=concurrency, threads=threads, stop=stop, decode=self._decode,

@@ -18,7 +18,7 @@ async def start_group(mq, name, partitions=1, **options):
     """Start a group after one message per partition, and stop it."""
     await mq.topics.create(name, partitions=partitions)
     await publish_to_each(mq, name, b"old", partitions)
-    async with mq.subscribe(name, group=name, **options) as subscription:
+    async with mq.subscribe(name, group=name, **{"start": "latest"} | options) as subscription:
         await subscription.ready()
 
 
@@ -45,7 +45,7 @@ async def test_second_owner_reads_an_added_partition_whole(mq, name, monkeypatch
     await publish_to_each(mq, name, b"new")
     with monkeypatch.context() as patch:
         stall_start_lookups(patch)
-        async with mq.subscribe(name, group=name, **options):
+        async with mq.subscribe(name, group=name, **{"start": "latest"} | options):
             await asyncio.sleep(1)
     assert await handle_all(mq, name, **options) == NEW
 
@@ -62,9 +62,9 @@ async def test_joining_a_starting_group_does_not_replay_old_messages(mq, name, m
 
     has_joined = False
     monkeypatch.setattr(Owners, "transfer", delay_last_partition)
-    async with mq.subscribe(name, group=name):
+    async with mq.subscribe(name, group=name, start="latest"):
         await asyncio.sleep(1)
-        async with mq.subscribe(name, group=name):
+        async with mq.subscribe(name, group=name, start="latest"):
             await asyncio.sleep(1)
         has_joined = True
         await asyncio.sleep(5)
@@ -83,7 +83,7 @@ async def test_partition_added_to_a_running_group_survives_its_first_owner(mq, n
     await start_group(mq, name)
     with monkeypatch.context() as patch:
         stall_start_lookups(patch)
-        async with mq.subscribe(name, group=name) as subscription:
+        async with mq.subscribe(name, group=name, start="latest") as subscription:
             await subscription.ready()
             await mq.topics.alter(name, partitions=PARTITIONS)
             await publish_to_each(mq, name, b"new")
@@ -97,7 +97,7 @@ async def test_added_partition_stays_known_after_a_restart(mq, name, monkeypatch
     await publish_to_each(mq, name, b"new")
     with monkeypatch.context() as patch:
         stall_start_lookups(patch)
-        async with mq.subscribe(name, group=name):
+        async with mq.subscribe(name, group=name, start="latest"):
             await asyncio.sleep(1)
     virtual_cluster.outage(1)
     await asyncio.sleep(10)

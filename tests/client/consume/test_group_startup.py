@@ -17,10 +17,10 @@ pytestmark = pytest.mark.long
 
 async def test_latest_is_decided_once_for_a_group(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 5, partitions=1)
-    async with mq.subscribe(name, group=name) as subscription:
+    async with mq.subscribe(name, group=name, start="latest") as subscription:
         await subscription.ready()
     await mq.publish(name, b"while nobody listened")
-    async with mq.subscribe(name, group=name) as subscription:
+    async with mq.subscribe(name, group=name, start="latest") as subscription:
         assert (await anext(subscription)).value == b"while nobody listened"
 
 
@@ -36,7 +36,7 @@ async def test_a_group_that_began_at_latest_gets_all_of_partitions_that_are_adde
         seen.append(m.value or b"")
         until.one()
 
-    async with mq.subscribe(name, group=name) as first:
+    async with mq.subscribe(name, group=name, start="latest") as first:
         await first.ready()
         await mq.publish(name, b"0")
         (await anext(first)).ack()
@@ -50,7 +50,7 @@ async def test_a_group_that_began_at_latest_gets_all_of_partitions_that_are_adde
     for partition in (1, 2):
         await mq.publish(name, b"%d" % partition, partition=partition)
     until.left = 2
-    await mq.run(handler, name, group=name, stop=until.event)
+    await mq.run(handler, name, group=name, start="latest", stop=until.event)
     assert sorted(seen) == [b"1", b"2"]
 
 
@@ -64,7 +64,7 @@ async def test_latest_skips_existing_messages_in_every_partition(mq: corgi.Corgi
             message.ack()
 
     async with corgi.connect(mq.servers) as other:
-        members = [one.subscribe(name, group=name) for one in (mq, other)]
+        members = [one.subscribe(name, group=name, start="latest") for one in (mq, other)]
         for member in members:
             await member.ready()
         readers = [asyncio.ensure_future(read(member)) for member in members]
@@ -85,8 +85,8 @@ async def test_consumer_without_partitions_becomes_ready(mq: corgi.Corgi, name: 
     await mq.topics.create(name)
     async with (
         corgi.connect(mq.servers) as other,
-        mq.subscribe(name, group=name) as first,
-        other.subscribe(name, group=name) as second,
+        mq.subscribe(name, group=name, start="latest") as first,
+        other.subscribe(name, group=name, start="latest") as second,
     ):
         await first.ready()
         await second.ready()
@@ -97,7 +97,7 @@ async def test_messages_published_after_ready_are_delivered(mq: corgi.Corgi, nam
     for number in range(20):
         topic = f"{name}-{number}"
         await mq.topics.create(topic, partitions=3)
-        async with mq.subscribe(topic, group=topic) as messages:
+        async with mq.subscribe(topic, group=topic, start="latest") as messages:
             await messages.ready()
             await mq.publish(topic, b"x", partition=number % 3)
             assert (await anext(messages)).value == b"x"
@@ -108,14 +108,17 @@ async def test_consumer_is_not_ready_until_its_assignment_starts(
 ) -> None:
     """The group is stable and the coordinator has assigned units, but the last heartbeat's response has not arrived."""
     await mq.topics.create(name)
-    messages = mq.subscribe(name, group=name)
+    messages = mq.subscribe(name, group=name, start="latest")
     await messages.ready()
     given = dict(messages._member.units)
     monkeypatch.setattr(messages._member, "units", {})
     assert not await messages._is_spare()
     messages._member.units.update(given)
     await messages.close()
-    async with mq.subscribe(name, group=name) as first, mq.subscribe(name, group=name) as spare:
+    async with (
+        mq.subscribe(name, group=name, start="latest") as first,
+        mq.subscribe(name, group=name, start="latest") as spare,
+    ):
         await first.ready()
         await spare.ready()  # it is assigned no partition
         assert not (first._member.units and spare._member.units)
@@ -124,7 +127,7 @@ async def test_consumer_is_not_ready_until_its_assignment_starts(
 async def test_group_waiting_for_a_topic_logs_it_and_misses_nothing(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with mq.subscribe(name, group=name) as messages:
+    async with mq.subscribe(name, group=name, start="latest") as messages:
         await messages.ready()
         assert f"is waiting for topics that do not exist: {name}" in caplog.text
         await mq.topics.create(name)

@@ -140,7 +140,7 @@ async def test_job_that_fails_during_the_cancellation_keeps_its_error(virtual_cl
 async def test_copy_of_a_dead_letter_is_cancelled(virtual_cluster, settings):
     mq = await with_exports(virtual_cluster, partitions=1, **settings)
     batch = await mq.submit_batch(TOPIC, [b"bad", b"worse"])
-    await mq.run(lambda message: message.reject("no"), TOPIC, group=GROUP, until_idle=True)
+    await mq.run(lambda message: message.reject("no"), TOPIC, group=GROUP, results=False, until_idle=True)
     assert await mq.dead_letters(TOPIC, group=GROUP).replay() == (2, 0)
     await batch.cancel_jobs()
     assert await drain(mq) == []

@@ -223,10 +223,3 @@ async def test_synchronous_client():
 
     async with Broker(groups=1) as broker:
         await asyncio.to_thread(use, broker.servers)
-
-
-@pytest.mark.parametrize(("group", "warnings"), [(GROUP, 1), ("audit", 0)])
-async def test_worker_that_forgets_results_is_warned(virtual_cluster, caplog, group, warnings):
-    mq = await connected(virtual_cluster)
-    await mq.run(upper, TOPIC, group=group, until_idle=True)
-    assert caplog.text.count("pass results=True") == warnings

@@ -28,7 +28,7 @@ class ProcessSite(Site):
     faults = ("kill", "kill", "kill all", "restart", "restart", *MOVES)
     patience_s = PATIENCE_S
     worker_options = MappingProxyType({"session_timeout": "25s"})  # the manual advises less than 30 s
-    missing_features = frozenset({"small_limits", "chunks", "objects", "expiry"})
+    missing_features = frozenset({"small_limits", "chunks", "objects", "expiry", "defaults"})
     has_gateway = False
     has_threads = False
 

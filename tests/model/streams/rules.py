@@ -8,6 +8,8 @@ TOPIC = "orders"
 OUTPUTS = "invoices"  # the results of exactly-once handlers
 GROUPS = ("billing", "shipping")
 ATTEMPTS = 3
+DEFAULT_ATTEMPTS = 36
+ALONE_FROM_DEATHS = 2
 
 
 class Message(msgspec.Struct):
@@ -25,7 +27,8 @@ class Progress(msgspec.Struct):
     holder: int | None = None  # the worker whose handler has it
     attempt: int = 1  # the present or the next one
     due_at: float = 0.0
-    may_have_moved: bool = False  # to a new owner, which knows neither its attempts nor its backoff
+    may_be_unstored: bool = False  # its owner may have ended before it has committed the last failure
+    deaths: int = 0  # of owners, or of their sessions, while it was running
 
 
 class Group(msgspec.Struct):
@@ -34,6 +37,7 @@ class Group(msgspec.Struct):
     is_rebalancing: bool = False  # during the present step
     before_reset: dict[int, Progress] = {}  # during the step of a reset, of which members may not have heard yet
     orders: dict[int, str] = {}  # the ``order`` of each member
+    iterating: set[int] = set()  # the members that use ``subscribe``, which continues no backoff
     progress: dict[int, Progress] = {}  # by message
     letters: list[int] = []
 
@@ -45,10 +49,18 @@ class Group(msgspec.Struct):
 
     def rebalance(self):
         self.is_rebalancing = True
-        for number in self.incomplete():
-            self.progress[number].may_have_moved = True
 
-    def leave(self, worker):
+    def lose(self, workers):
+        """End the sessions of these members without a last commit."""
+        self.rebalance()
+        for number in self.incomplete():
+            progress = self.progress[number]
+            progress.may_be_unstored = True
+            progress.deaths += progress.holder in workers
+
+    def leave(self, worker, *, killed):
+        if killed:
+            self.lose([worker])
         del self.orders[worker]
         for progress in self.progress.values():
             if progress.holder == worker:
@@ -69,7 +81,7 @@ class StreamModel(State):
 
     def lose_sessions(self):
         for group in self.groups.values():
-            group.rebalance()
+            group.lose(group.orders)
 
     def advance(self):
         """Consumers commit past the messages that their filter leaves out."""
@@ -83,6 +95,7 @@ class StreamModel(State):
         return [group.progress[number].due_at for group in self.groups.values() for number in group.incomplete()]
 
     def add(self, message):
+        """A consumer group that starts later receives it too."""
         self.log[message.number] = message
         for group in self.groups.values():
             group.progress[message.number] = Progress()
@@ -110,6 +123,10 @@ class StreamModel(State):
         """Return whether a message would start at any member, because the manual does not say which one owns it."""
         if not group.orders or group.progress[number].due_at > self.now:
             return False
+        if any(one.holder and one.deaths >= ALONE_FROM_DEATHS for one in group.progress.values()):
+            return False
+        if group.progress[number].deaths >= ALONE_FROM_DEATHS and any(one.holder for one in group.progress.values()):
+            return False
         return not any(self.obstacle(group, number, order) for order in group.orders.values())
 
     def start(self, group, worker, number, attempt):
@@ -123,17 +140,24 @@ class StreamModel(State):
         if holders - {None, worker} and not self.has("slices"):
             raise Mismatch("a partition has two owners", number)
         progress = group.progress[number]
-        if attempt == 1 and (progress.may_have_moved or group.is_rebalancing):
-            progress = Progress()
+        is_after_reset = attempt == 1 and group.before_reset
+        if is_after_reset or (attempt < progress.attempt and progress.may_be_unstored):
+            progress = Progress(attempt=attempt, deaths=progress.deaths)
+        if attempt > progress.attempt and progress.deaths > ALONE_FROM_DEATHS:  # it has crashed while it ran alone
+            progress.attempt += 1
         if attempt != progress.attempt:
             raise Mismatch("a message has the wrong attempt", number, f"{attempt} instead of {progress.attempt}")
-        if self.now < progress.due_at - 0.01:
+        if self.now < progress.due_at - 0.01 and worker not in group.iterating:
             raise Mismatch("a message starts during its backoff", number)
-        group.progress[number] = Progress(holder=worker, attempt=attempt)
+        group.progress[number] = Progress(holder=worker, attempt=attempt, deaths=progress.deaths)
 
     def finish(self, group, number, verdict, wait_s):
         progress = group.progress[number]
-        if verdict in ("retry", "raise") and progress.attempt < ATTEMPTS:
+        if verdict in ("retry", "raise") and progress.attempt < (
+            DEFAULT_ATTEMPTS if self.has("defaults") else ATTEMPTS
+        ):
+            if verdict == "raise" and self.has("defaults"):
+                wait_s = 2.0 ** (progress.attempt - 1)
             progress.holder = None
             progress.attempt += 1
             progress.due_at = self.now + wait_s
@@ -148,4 +172,3 @@ class StreamModel(State):
         if not group.is_rebalancing:
             raise Mismatch("a handler is interrupted without a reason", number)
         group.progress[number].holder = None
-        group.progress[number].may_have_moved = True

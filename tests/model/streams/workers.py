@@ -21,6 +21,7 @@ class Member:
         self._mq = mq
         self._stop = asyncio.Event()
         self._has_left = False
+        mq._shell.chance = lambda: 0.5  # no jitter in backoffs
         self._report("joins", self._join)
         self._task = run.spawn(self._work())
 
@@ -33,17 +34,19 @@ class Member:
         self._leave()
 
     def kill(self):
-        self._leave()
+        self._leave(killed=True)
         self._run.site.kill(self._mq)
         self._task.cancel()
 
     def _join(self, _, group):
         group.exists = True
         group.orders[self._step.worker] = self._step.order
+        if self._step.kind == "subscription":
+            group.iterating.add(self._step.worker)
         group.rebalance()
 
-    def _leave(self):
-        self._report("leaves", lambda _, group: group.leave(self._step.worker))
+    def _leave(self, *, killed=False):
+        self._report("leaves", lambda _, group: group.leave(self._step.worker, killed=killed))
         self._has_left = True
 
     async def _work(self):
@@ -61,18 +64,21 @@ class Member:
         if "slices" in self._run.program.features:
             membership |= {"sharing": "key", "slices": 4}
         options = membership | {"order": step.order, "concurrency": 256, "stop": self._stop}
-        options |= {"attempts": ATTEMPTS, "backoff": "10ms", "retry": "place"}
+        if step.order == "none":
+            options["retry"] = "place"  # the model has no retry topic
+        if "defaults" not in self._run.program.features:
+            options |= {"attempts": ATTEMPTS, "backoff": "10ms", "start": "earliest"}
         match step.kind:
             case "run":
-                await mq.run(self._handle, TOPIC, start="earliest", **options)
+                await mq.run(self._handle, TOPIC, **options)
             case "pattern":
                 await mq.run(self._handle, TOPIC + "*", **options)
             case "exactly_once":
-                await mq.run(self._handle, TOPIC, start="earliest", semantics="exactly_once", **options)
+                await mq.run(self._handle, TOPIC, semantics="exactly_once", **options)
             case "batches":
-                await mq.run_batches(self._handle_list, TOPIC, start="earliest", batch=3, **options)
+                await mq.run_batches(self._handle_list, TOPIC, batch=3, **options)
             case "subscription":
-                async with mq.subscribe(TOPIC, start="earliest", **membership) as messages:
+                async with mq.subscribe(TOPIC, **membership) as messages:
                     async for message in messages:
                         async with message:
                             self._begin(message)
@@ -113,7 +119,9 @@ class Member:
         self._report(f"gives {number} the verdict {verdict}", StreamModel.finish, number, verdict, wait_s)
         if verdict == "raise" and self._step.kind != "batches":  # where it would fail the whole list
             raise HandlerFailure
-        if verdict in ("retry", "raise"):
+        if verdict == "raise":
+            message.retry()
+        elif verdict == "retry":
             message.retry(after=wait_s)
         elif verdict == "reject":
             message.reject("rejected by a step")

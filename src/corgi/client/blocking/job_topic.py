@@ -27,6 +27,6 @@ class JobTopic(JobTopicForwarders[V, R]):
         stop: threading.Event | None = None,
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
-        """Like `Corgi.run` of this module with `results=True`, with decoded values and encoded results."""
+        """Like `Corgi.run` of this module, with decoded values and encoded results."""
         merged = {**options, "group": group, "concurrency": concurrency}
         return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged), limits.UNLIMITED)

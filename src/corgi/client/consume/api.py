@@ -42,6 +42,7 @@ from corgi.client.consume.queue_reader import QueueReader, read_queue
 from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import PREFETCH_DEFAULT, Receiver, start_pump
 from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
+from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX
 from corgi.client.consume.run import batch_limits, run_handler, run_in_store
 from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.consume.subscription import Subscription
@@ -85,7 +86,7 @@ class ConsumerApi(SubmitApi):
         topic: str | Sequence[str],
         *,
         group: str | None = None,
-        start: StartAt = "latest",
+        start: StartAt = DEFAULT_START,
         partitions: Iterable[int] | None = None,
         prefetch_bytes: int = 0,
         read: Read = "committed",
@@ -102,8 +103,9 @@ class ConsumerApi(SubmitApi):
         Args:
             topic: The topic. In a consumer group, this can also be a list of topics.
             group: The consumer group, if any.
-            start: `"earliest"`, `"latest"`, an offset, an aware datetime or `{partition: offset}`. In a consumer
-                group, this applies only to partitions without a committed offset.
+            start: `"earliest"`, `"latest"`, an offset, an aware datetime or `{partition: offset}`. By default,
+                a consumer group starts at the oldest message, and a broadcast or a reader without a group at the end.
+                In a consumer group, this applies only to partitions without a committed offset.
             partitions: The partitions to read, without a consumer group. By default all, including those added later.
             prefetch_bytes: How much to receive ahead of the application. 0 uses the client's setting.
             read: `"uncommitted"` also delivers messages of open and aborted transactions.
@@ -130,7 +132,8 @@ class ConsumerApi(SubmitApi):
                 "invalid-argument", f"{', '.join(options)}: valid only for a consumer group", hint='group="..."'
             )
         name: Any = topic  # a list is refused as an invalid name
-        return self.open_subscription(name, start_at(start), partitions, prefetch_bytes, None, read)
+        position = start_at("latest" if start is DEFAULT_START else start)
+        return self.open_subscription(name, position, partitions, prefetch_bytes, None, read)
 
     def queue(self, topic: str, key: str | bytes, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[bytes]:
         """Read one queue of a topic that was created with `queues=True`: first its backlog, then new messages.
@@ -335,9 +338,9 @@ class ConsumerApi(SubmitApi):
         start: StartAt = DEFAULT_START,
         instance: str = "",
         mode: Mode = "cluster",
-        attempts: int = 5,
-        backoff: Duration = "100ms",
-        backoff_max: Duration = "30s",
+        attempts: int = ATTEMPTS,
+        backoff: Duration = BACKOFF,
+        backoff_max: Duration = BACKOFF_MAX,
         retry: Retry | None = None,
         handler_timeout: Duration | None = None,
         session_timeout: Duration = "10s",
@@ -347,9 +350,8 @@ class ConsumerApi(SubmitApi):
         read: Read = "committed",
         wait_for_topic: bool = False,
         retry_missing_outputs: bool = False,
-        stop_sets_cancelled: bool | None = None,
         until_idle: bool = False,
-        results: bool | Codec[Any] = False,
+        results: bool | Codec[Any] | None = None,
         stop: asyncio.Event | None = None,
         decode: Callable[[Message[bytes]], Message[Any]] | None = None,
     ) -> RunStatistics:
@@ -369,22 +371,22 @@ class ConsumerApi(SubmitApi):
             concurrency: The maximum number of handlers that run at once.
             threads: Call a plain function in a pool of `concurrency` threads, at most 512.
             results: Store the handler's return value as the result of a submitted job, and publish the callbacks of
-                batches. A result is bytes, text or None, or what a given codec encodes, of at most 512 KiB.
-            attempts: The total number of attempts per message.
+                batches. A result is bytes, text or None, or what a given codec encodes, of at most 512 KiB. By
+                default, a worker does so for the topics whose `results_group` is its consumer group.
+            attempts: The total number of attempts per message. The defaults outlast an outage of about a day.
             backoff: The delay before the second attempt. It doubles for each further attempt.
             backoff_max: The upper bound of that delay.
             handler_timeout: The time limit of each attempt. `message.extend()` restarts it.
             semantics: `"at_least_once"`; `"at_most_once"`, which acknowledges before the handler starts; or
                 `"exactly_once"`, which stores the handler's results atomically with the acknowledgement. The handler
                 returns results as `corgi.Message` or `(topic, value[, key])`, or takes a second argument `tx` and
-                calls `tx.publish`.
-            start: Where a new consumer group starts, as for `subscribe`. If omitted, it starts at the end of a plain
-                topic and at the oldest message of a topic with queues.
-            wait_for_topic: Wait until the topics exist, instead of raising `unknown-topic`. A new consumer group then
-                starts at the oldest message by default, so that it misses none.
+                calls `tx.publish`. With the other semantics, returning such a result ends the run.
+            start: Where a new consumer group starts, as for `subscribe`. By default, at the oldest message. A
+                broadcast on a plain topic starts at the end, except with `wait_for_topic` or `until_idle`.
+            wait_for_topic: Wait until the topics exist, instead of raising `unknown-topic`.
             until_idle: End once the consumer group has nothing left in these topics, for tests and batch work. Such
-                runs of one client end together. A new consumer group starts at the oldest message by default. Retries
-                are waited for, but delayed messages are not.
+                runs of one client end together. Retries are waited for, but delayed messages are not. The defaults are
+                then 8 attempts and a backoff of 100 ms to 30 s, which give up after about 13 s.
             stop: An event that starts a graceful shutdown.
 
         **Only for plain topics.** Topics with queues refuse an `order` other than `"key"` and `retry="topic"`, and
@@ -411,8 +413,6 @@ class ConsumerApi(SubmitApi):
                 once.
             retry_missing_outputs: An exactly-once result for a topic or partition that does not exist fails its
                 attempt. By default it ends the run, so that a missing topic does not make every message a dead letter.
-            stop_sets_cancelled: Whether a stop that abandons an attempt sets `message.cancelled` as well as
-                `message.abandoned`. By default it does so only under `corgi worker`.
             decode: A function that turns a stored message into the one that the handler receives.
 
         Returns:
@@ -448,7 +448,6 @@ class ConsumerApi(SubmitApi):
             read=read,
             wait_for_topic=wait_for_topic,
             retry_missing_outputs=retry_missing_outputs,
-            stop_sets_cancelled=stop_sets_cancelled,
             idle_runs=self._idle_runs_if(until_idle),
             results=results,
             stop=stop,
@@ -560,11 +559,11 @@ class ConsumerApi(SubmitApi):
         *,
         group: str,
         batch: int = 500,
-        start: StartAt = "latest",
+        start: StartAt = "earliest",
         instance: str = "",
-        attempts: int = 5,
-        backoff: Duration = "100ms",
-        backoff_max: Duration = "30s",
+        attempts: int = ATTEMPTS,
+        backoff: Duration = BACKOFF,
+        backoff_max: Duration = BACKOFF_MAX,
         handler_timeout: Duration | None = None,
         session_timeout: Duration = "10s",
         rebalance_timeout: Duration = "30s",

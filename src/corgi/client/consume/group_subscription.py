@@ -12,9 +12,9 @@ from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, StartAt, Time
 from corgi.client.consume.delivered import AssignedUnit, Delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.options import ConsumeOptions, consume_options
+from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, consume_options
 from corgi.client.consume.partitions.iteration import GroupIteration
-from corgi.client.consume.retry_policy import RetryPolicy
+from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, RetryPolicy
 from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for
@@ -236,16 +236,16 @@ def group_subscription(
     group: str,
     decode: Callable[[Message[bytes]], Message[V]] | None,
     *,
-    start: StartAt = "latest",
+    start: StartAt = DEFAULT_START,
     prefetch_bytes: int = 0,
     semantics: str = "at_least_once",
     sharing: str = "partition",
     slices: int = 0,
     instance: str = "",
     mode: str = "cluster",
-    attempts: int = 5,
-    backoff: Duration = "100ms",
-    backoff_max: Duration = "30s",
+    attempts: int = ATTEMPTS,
+    backoff: Duration = BACKOFF,
+    backoff_max: Duration = BACKOFF_MAX,
     session_timeout: Duration = "10s",
     rebalance_timeout: Duration = "30s",
     commit_interval: Duration = "100ms",

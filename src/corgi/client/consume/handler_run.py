@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import batches_name
+from corgi.base.part_names import batches_name, is_batches_name
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import StartAt
 from corgi.client.codecs import Codec
@@ -34,7 +33,6 @@ from corgi.client.messages import TopicDescription
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 
-logger = logging.getLogger("corgi.client")
 Starts = Mapping[tuple[str, int], int]  # by topic and partition
 
 
@@ -52,7 +50,7 @@ class HandlerRun:
         order: str,
         decode: Decode | None,
         batches: BatchLimits | None,
-        results: bool | Codec[Any],
+        results: bool | Codec[Any] | None,
     ) -> None:
         self.options = options
         self._runners: list[HandlerRunner] = []
@@ -66,34 +64,35 @@ class HandlerRun:
         self._decode = decode
         self._batches = batches
         self._results = results
+        self._targets: Mapping[str, TopicRoute] = {}  # the results topic of each topic whose results this run gives
         self._selection = TopicSelection(shell, options.required, options.member.group)
 
     async def on_topics(self, stop: asyncio.Event | None, *, start: StartAt, waits: bool) -> RunStatistics:
         """Run on the named topics. With ``waits``, they need not exist yet."""
         shell, options = self._shell, self.options
-        self._awaits_topics = waits
+        self._awaits_topics = True
         if waits and not await topics_exist(shell, options, stop):
             return RunStatistics._make([0] * len(RunStatistics._fields))
-        self._awaits_topics = False
         routes = await required_routes(shell, options)
         member = options.member
-        targets = await result_routes(shell, routes, member.group) if self._results else {}
+        targets = self._targets = await result_routes(shell, self._with_results(routes), member.group)
+        self._awaits_topics = False
         has_starts = start is not DEFAULT_START and any(route.queues for route in routes)
         starts = await _start_offsets(shell, routes, options.start) if has_starts else {}
         runner, source = self._open(routes, starts, targets)
-        if not self._results:
-            _warn_of_missing_results(routes, member.group)
+        if not targets:
             return await runner.run(source, self._handler, stop)
         async with _beside(runner, BatchCallbacks(shell, member.group, member.session_ms, targets).serve()):
             return await runner.run(source, self._handler, stop)
 
     async def on_patterns(self, stop: asyncio.Event | None) -> RunStatistics:
         """Run on all topics that match, now or later."""
-        return await PatternRun(self._selection, lambda routes: self._open(routes, {}, {}), self._handler).run(stop)
+        run = PatternRun(self._selection, lambda routes: self._open(routes, {}, {}), self._handler, self._check_matches)
+        return await run.run(stop)
 
     @property
     def is_busy(self) -> bool:
-        """Whether a handler runs, or the run was asked to wait for a topic that is still missing."""
+        """Whether a handler runs, or the run does not know its topics yet."""
         return self._awaits_topics or any(runner.running for runner in self._runners)
 
     async def is_idle(self, topic: TopicDescription, ends: dict[tuple[str, int], int], *, is_settled: bool) -> bool:
@@ -112,8 +111,22 @@ class HandlerRun:
             selection = TopicSelection(self._shell, names)
             await selection.refresh()
             names = tuple(selection.routes)
-        batches = [batches_name(name) for name in names if self._results]
+        batches = [batches_name(name) for name in self._targets]
         return [*self.options.with_topics(names).member.topics, *batches]
+
+    def _with_results(self, routes: Sequence[TopicRoute]) -> Sequence[TopicRoute]:
+        """Return the topics whose results this run gives. Raises "invalid-argument" if it cannot give them."""
+        if self._results is not None:
+            return routes if self._results else ()
+        group = self.options.member.group
+        found = [one for one in routes if one.info.settings.results_group == group and not is_batches_name(one.name)]
+        if found and self._run_options.semantics == "at_most_once":
+            raise _discards_results(found[0], 'semantics="at_most_once"', "omit semantics")
+        return found
+
+    def _check_matches(self, routes: Sequence[TopicRoute]) -> None:
+        if found := self._with_results(routes):
+            raise _discards_results(found[0], "a topic pattern", "name the topics")
 
     def _open(
         self, routes: Sequence[TopicRoute], starts: Starts, targets: Mapping[str, TopicRoute]
@@ -149,11 +162,11 @@ class HandlerRun:
         self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool
     ) -> HandlerRunner:
         common = self._shell, self._run_options, failures, self._decode
-        if self._results:
-            return ResultRunner(*common, targets, None if self._results is True else self._results)
         if self._batches is not None:
             return BatchRunner(*common, self._batches)
         is_usual = queues and self._run_options.semantics == "at_least_once"
+        if is_usual and targets:
+            return ResultRunner(*common, targets, self._results if isinstance(self._results, Codec) else None)
         return QuickRunner(*common) if is_usual else HandlerRunner(*common)
 
 
@@ -174,11 +187,9 @@ async def _beside(runner: HandlerRunner, work: Coroutine[Any, Any, None]) -> Asy
         await asyncio.wait((task,))
 
 
-def _warn_of_missing_results(routes: Sequence[TopicRoute], group: str) -> None:
-    for route in routes:
-        if route.info.settings.results_group == group:
-            text = "the consumer group %r gives the results of %r, but this worker stores none; pass results=True"
-            logger.warning(text, group, route.name)
+def _discards_results(route: TopicRoute, cause: str, remedy: str) -> CorgiError:
+    text = f"this consumer group gives the results of {route.name!r}, which a run with {cause} cannot store"
+    return CorgiError("invalid-argument", text, hint=f"{remedy}, or pass results=False to discard them")
 
 
 def _check_queue_options(routes: Sequence[TopicRoute], order: str) -> None:

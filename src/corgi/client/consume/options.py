@@ -40,8 +40,8 @@ Retry = Literal["place", "topic"]
 SESSION_S = (0.5, 3_600.0)
 
 
-# A new consumer group starts at the end of a plain topic, but at the oldest message of a topic with queues.
-DEFAULT_START: Final = cast("StartAt", DefaultText("latest"))
+# A new consumer group starts at the oldest message. Only a broadcast on a plain topic starts at the end.
+DEFAULT_START: Final = cast("StartAt", DefaultText("earliest"))
 
 
 class QueueOptions(TypedDict, total=False):
@@ -89,9 +89,8 @@ class HandlerOptions(GroupOptions, total=False):
     handler_timeout: Duration | None
     wait_for_topic: bool
     retry_missing_outputs: bool
-    stop_sets_cancelled: bool | None
     until_idle: bool
-    results: bool | Codec[Any]
+    results: bool | Codec[Any] | None
 
 
 class BatchOptions(QueueOptions, total=False):
@@ -110,7 +109,6 @@ class BatchOptions(QueueOptions, total=False):
     prefetch_bytes: int
     read: Read
     wait_for_topic: bool
-    stop_sets_cancelled: bool | None
     until_idle: bool
 
 
@@ -144,7 +142,7 @@ def consume_options(
     topics: str | Iterable[str],
     group: str,
     *,
-    start: StartAt = "latest",
+    start: StartAt = DEFAULT_START,
     semantics: str = "at_least_once",
     sharing: str = "partition",
     slices: int = 0,
@@ -178,7 +176,7 @@ def consume_options(
     )
     return ConsumeOptions(
         member,
-        start_at("latest" if start is DEFAULT_START else start),
+        start_at("latest" if start is DEFAULT_START and mode == "broadcast" else start),
         semantics,
         seconds(commit_interval, "commit_interval"),
         check_prefetch_bytes(prefetch_bytes) or shell.options.prefetch_bytes,

@@ -35,9 +35,19 @@ Open = Callable[[Sequence[TopicRoute]], tuple[HandlerRunner, FollowingSource]]
 
 
 class PatternRun:
-    """One run. ``open_`` builds the runner and the source for some topics of one sort."""
+    """One run. ``open_`` builds the runner and the source for some topics of one sort.
 
-    def __init__(self, selection: TopicSelection, open_: Open, handler: Callable[..., Any]) -> None:
+    ``check`` receives the matching topics, and ends the run if it raises.
+    """
+
+    def __init__(
+        self,
+        selection: TopicSelection,
+        open_: Open,
+        handler: Callable[..., Any],
+        check: Callable[[Sequence[TopicRoute]], None],
+    ) -> None:
+        self._check = check
         self._selection = selection
         self._open = open_
         self._handler = handler
@@ -74,6 +84,7 @@ class PatternRun:
 
     async def _follow(self) -> None:
         while True:
+            self._check(self._routes(queues=True))
             for queues in (False, True):
                 if queues in self._sources:
                     self._sources[queues].follow(self._routes(queues=queues))

@@ -94,7 +94,7 @@ class Settlement:
 def _is_own_thread(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether the caller runs in this loop. Under gevent, every greenlet of its thread sees it as running."""
     caller = threading.get_ident()
-    return asyncio._get_running_loop() is loop and getattr(loop, "_thread_id", caller) == caller
+    return asyncio._get_running_loop() is loop and getattr(loop, "_thread_id", None) in (None, caller)
 
 
 class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its receiver

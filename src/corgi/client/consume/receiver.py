@@ -15,7 +15,7 @@ from corgi.client.consume.handlers.runner import Decode
 from corgi.client.consume.leases.pump import OnRevoked, Pump
 from corgi.client.consume.options import session_milliseconds, topic_names
 from corgi.client.consume.received import Received
-from corgi.client.consume.retry_policy import ATTEMPTS_MAX, BACKOFF, BACKOFF_MAX, RetryPolicy
+from corgi.client.consume.retry_policy import ATTEMPTS_MAX, SHORT_BACKOFF, SHORT_BACKOFF_MAX, RetryPolicy
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import ROOM_MAX
 
@@ -138,8 +138,8 @@ def start_pump(
     *,
     prefetch: int = PREFETCH_DEFAULT,
     attempts: int | None = None,
-    backoff: Duration = BACKOFF,
-    backoff_max: Duration = BACKOFF_MAX,
+    backoff: Duration = SHORT_BACKOFF,
+    backoff_max: Duration = SHORT_BACKOFF_MAX,
     session_timeout: Duration = "10s",
     deliver_exhausted: bool = False,
     reserve: bool = False,

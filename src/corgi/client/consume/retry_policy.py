@@ -11,9 +11,14 @@ from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.consume.tracebacks import Reason, traceback_of
 from corgi.client.core.backoff import Backoff
+from corgi.client.defaults import DefaultNumber, DefaultText
 
 ATTEMPTS_MAX = 1_000_000
-ATTEMPTS, BACKOFF, BACKOFF_MAX = 5, "100ms", "30s"  # the defaults of every consumer
+ATTEMPTS: Final[int] = DefaultNumber(36)  # these defaults outlast an outage of about a day
+BACKOFF: Final[str] = DefaultText("1s")
+BACKOFF_MAX: Final[str] = DefaultText("1h")
+SHORT_BACKOFF, SHORT_BACKOFF_MAX = "100ms", "30s"  # the defaults of receivers, and of runs that end when idle
+IDLE_RUN_ATTEMPTS = 8  # about 13 s
 
 
 class RetryOptions(TypedDict):
@@ -25,9 +30,9 @@ class RetryOptions(TypedDict):
 
 
 RETRY_FOR_A_DAY: Final = cast("RetryOptions", MappingProxyType({"attempts": 36, "backoff": "1s", "backoff_max": "1h"}))
-"""A retry policy that outlasts an outage of about 24 hours: `mq.run(handler, ..., **corgi.RETRY_FOR_A_DAY)`.
+"""The default retry policy, which outlasts an outage of about 24 hours.
 
-It also works with `subscribe`, `queue`, `receiver` and `run_in`. Later messages of the same key wait for the retries.
+Pass it as `**corgi.RETRY_FOR_A_DAY` to `receiver` or to a run with `until_idle`, which have other defaults.
 """
 
 
@@ -82,7 +87,19 @@ class RetryPolicy:
         """Validate the user's arguments. Raises "invalid-argument"."""
         backoff_s = seconds(backoff, "backoff")
         backoff_max_s = max(backoff_s, seconds(backoff_max, "backoff_max"))
-        return cls(between(attempts, "attempts", 1, ATTEMPTS_MAX), backoff_s, backoff_max_s, chance)
+        return cls(checked_attempts(attempts), backoff_s, backoff_max_s, chance)
+
+    @classmethod
+    def for_idle_run(
+        cls, attempts: int, backoff: Duration, backoff_max: Duration, chance: Callable[[], float]
+    ) -> RetryPolicy:
+        """Like ``from_arguments``, with shorter defaults, because a test waits for the retries."""
+        return cls.from_arguments(
+            IDLE_RUN_ATTEMPTS if attempts is ATTEMPTS else attempts,
+            SHORT_BACKOFF if backoff is BACKOFF else backoff,
+            SHORT_BACKOFF_MAX if backoff_max is BACKOFF_MAX else backoff_max,
+            chance,
+        )
 
     def allows(self, attempt: int) -> bool:
         """Return whether a message may have this attempt, counted from 1."""
@@ -101,6 +118,11 @@ class RetryPolicy:
         if isinstance(error, RetryRequested) and error.after_s is not None:
             return error.after_s
         return self.delay_s(attempt)
+
+
+def checked_attempts(attempts: int) -> int:
+    """Validate the user's number of attempts. Raises "invalid-argument"."""
+    return int(attempts) if attempts is ATTEMPTS else between(attempts, "attempts", 1, ATTEMPTS_MAX)
 
 
 def allows_attempt(attempt: int, attempts: int) -> bool:

@@ -60,8 +60,7 @@ async def run_handler(
     stop: asyncio.Event | None,
     wait_for_topic: bool = False,
     retry_missing_outputs: bool = False,
-    stop_sets_cancelled: bool | None = None,
-    results: bool | Codec[Any] = False,
+    results: bool | Codec[Any] | None = None,
     idle_runs: IdleRuns | None = None,
     **member_options: Any,
 ) -> RunStatistics:
@@ -87,18 +86,14 @@ async def run_handler(
     concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
     run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
     supervised = SupervisedRun(shell.loop, options.member.group, names, stop)
-    run_options = replace(
-        run_options,
-        retry_missing_outputs=retry_missing_outputs,
-        stop_sets_cancelled=_stop_sets_cancelled(stop_sets_cancelled),
-        supervised=supervised,
-    )
+    run_options = replace(run_options, retry_missing_outputs=retry_missing_outputs, supervised=supervised)
+    new_policy = RetryPolicy.from_arguments if idle_runs is None else RetryPolicy.for_idle_run
     run = HandlerRun(
         shell,
         handler,
         options,
         run_options,
-        RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance),
+        new_policy(attempts, backoff, backoff_max, shell.chance),
         order=order,
         decode=decode,
         batches=batches,
@@ -194,8 +189,8 @@ def _check_handler(handler: object, decode: object, threads: object) -> None:
 
 
 def _check_results(results: object, semantics: str) -> None:
-    if not isinstance(results, bool | Codec):
-        raise CorgiError("invalid-argument", f"results must be True, False or a corgi.Codec, not {results!r}")
+    if not isinstance(results, bool | Codec | None):
+        raise CorgiError("invalid-argument", f"results must be True, False, None or a corgi.Codec, not {results!r}")
     if results and semantics != "at_least_once":
         text = f'results cannot be combined with semantics="{semantics}"'
         raise CorgiError("invalid-argument", text, hint="omit semantics; a job's result is stored exactly once")
@@ -204,15 +199,6 @@ def _check_results(results: object, semantics: str) -> None:
 def _check_stop(stop: object) -> None:
     if stop is not None and not isinstance(stop, asyncio.Event):
         raise CorgiError("invalid-argument", f"stop must be an asyncio.Event, not {stop!r}")
-
-
-def _stop_sets_cancelled(option: object) -> bool:
-    """Return the option, which is on by default only under ``corgi worker``."""
-    if option is None:
-        return SupervisedRun.supervision is not None
-    if not isinstance(option, bool):
-        raise CorgiError("invalid-argument", f"stop_sets_cancelled must be True, False or None, not {option!r}")
-    return option
 
 
 def _retry_mode(retry: Retry | None, order: str, semantics: str) -> str:

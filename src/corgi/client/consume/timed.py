@@ -20,7 +20,7 @@ from corgi.client.consume.leases.receipts import (
     settle,
 )
 from corgi.client.consume.options import check_queues
-from corgi.client.consume.retry_policy import ATTEMPTS, ATTEMPTS_MAX
+from corgi.client.consume.retry_policy import ATTEMPTS, checked_attempts
 from corgi.client.publish.publishing import Key
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -66,7 +66,7 @@ class Leases:
         """
         terms = LeaseTerms(
             group_name(group), as_bytes(key, "key"), between(limit, "limit", 1, REQUEST_VERDICTS_MAX),
-            lease_seconds(lease), between(attempts, "attempts", 1, ATTEMPTS_MAX),
+            lease_seconds(lease), checked_attempts(attempts),
         )  # fmt: skip
         wait_s = 0 if wait == 0 else seconds(wait, "wait")
         return await receive_leases(self, topic, terms, wait_s, nullcontext())

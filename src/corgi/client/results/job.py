@@ -34,7 +34,7 @@ _ENDINGS = {
     "expired": "has expired",
     "skipped": "was skipped",
     "filtered": "was filtered out",
-    "no_result": "was acknowledged without a result, by a consumer that does not use results=True",
+    "no_result": "was acknowledged without a result, by a consumer that stores none",
     "deleted": "was deleted with its topic",
     "result_expired": "has ended, but its outcome is no longer stored",
 }

@@ -29,7 +29,7 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
-from corgi import Corgi, CorgiError, Delivered, Topic
+from corgi import RETRY_FOR_A_DAY, Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between, handler_pool, retrieve_exception
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
 from corgi.contrib.sqlalchemy.idle_timeout import idle_seconds
@@ -197,11 +197,11 @@ class Database:
         *,
         group: str,
         batch: int = 500,
-        start: StartAt = "latest",
+        start: StartAt = "earliest",
         instance: str = "",
-        attempts: int = 5,
-        backoff: Duration = "100ms",
-        backoff_max: Duration = "30s",
+        attempts: int = RETRY_FOR_A_DAY["attempts"],
+        backoff: Duration = RETRY_FOR_A_DAY["backoff"],
+        backoff_max: Duration = RETRY_FOR_A_DAY["backoff_max"],
         handler_timeout: Duration | None = None,
         count_statement_timeouts: bool = True,
         session_timeout: Duration = "10s",

@@ -14,7 +14,7 @@ from litestar.params import JSONBody, QueryParameter
 from litestar.types import Scope
 from msgspec import Meta
 
-from corgi import CorgiError, Leased, Verdict
+from corgi import RETRY_FOR_A_DAY, CorgiError, Leased, Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, receive_leases
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
@@ -54,6 +54,7 @@ Lease = Annotated[
         pattern=DURATION_PATTERN,
     ),
 ]
+ATTEMPTS = RETRY_FOR_A_DAY["attempts"]
 Attempts = Annotated[
     int,
     QueryParameter(description="The number of attempts before a message becomes a dead letter.", ge=1, le=ATTEMPTS_MAX),
@@ -174,7 +175,7 @@ async def receive_messages(
     limit: Limit = 1,
     wait: Wait = "20s",
     lease: Lease = "30s",
-    attempts: Attempts = 5,
+    attempts: Attempts = ATTEMPTS,
     key: Key = None,
     key_base64: KeyBase64 = None,
 ) -> Encoded[Received]:
@@ -214,7 +215,7 @@ async def stream_queue(
     key_base64: KeyBase64 = None,
     prefetch: Prefetch = 100,
     lease: Lease = "30s",
-    attempts: Attempts = 5,
+    attempts: Attempts = ATTEMPTS,
     renewable: IsRenewable = False,
 ) -> EventStream[LeasedMessage]:
     """Stream one queue
@@ -244,7 +245,7 @@ async def consume_socket(
     key_base64: KeyBase64 = None,
     prefetch: Prefetch = 100,
     lease: Lease = "30s",
-    attempts: Attempts = 5,
+    attempts: Attempts = ATTEMPTS,
     renewable: IsRenewable = False,
 ) -> None:
     """Send messages and accept settlements. Errors follow the handshake, because a browser cannot read a refusal."""

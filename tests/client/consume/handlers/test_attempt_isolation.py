@@ -16,12 +16,12 @@ JOBS = 12
 WAYS = {
     "queue": {},
     "stream": {},
-    "pattern": {},
+    "pattern": {"results": False},
     "batches": {"batch": 1},
     "results": {"results": True},
     "timeout": {"handler_timeout": "1h"},
     "exactly_once": {"semantics": "exactly_once"},
-    "at_most_once": {"semantics": "at_most_once"},
+    "at_most_once": {"semantics": "at_most_once", "results": False},
 }
 
 

@@ -30,25 +30,23 @@ async def start(mq, method, *, acknowledges=False, **options):
 
 
 @pytest.mark.parametrize("method", ["run", "run_batches"])
-@pytest.mark.parametrize("options", [{}, {"stop_sets_cancelled": True}])
-async def test_message_is_marked_only_when_the_grace_period_ends(mq, method, options):
+async def test_message_is_marked_only_when_the_grace_period_ends(mq, method):
     stop = asyncio.Event()
-    run, job = await start(mq, method, stop=stop, **options)
+    run, job = await start(mq, method, stop=stop)
     stop.set()
     await asyncio.sleep(4)
     assert (job.cancelled, job.abandoned) == (False, False)
     assert (await run).handled == 0
-    assert (job.cancelled, job.abandoned) == (bool(options), True)
+    assert (job.cancelled, job.abandoned) == (False, True)
 
 
-@pytest.mark.parametrize(("options", "is_cancelled"), [({}, True), ({"stop_sets_cancelled": False}, False)])
-async def test_stop_sets_cancelled_by_default_under_the_worker_command(mq, monkeypatch, options, is_cancelled):
+async def test_stop_of_the_worker_command_is_no_cancellation(mq, monkeypatch):
     monkeypatch.setattr(SupervisedRun, "supervision", Mock(reports_jobs=False, is_stopping=False))
     stop = asyncio.Event()
-    run, job = await start(mq, "run", stop=stop, **options)
+    run, job = await start(mq, "run", stop=stop)
     stop.set()
     await run
-    assert (job.cancelled, job.abandoned) == (is_cancelled, True)
+    assert (job.cancelled, job.abandoned) == (False, True)
 
 
 @pytest.mark.parametrize("method", ["run", "run_batches"])

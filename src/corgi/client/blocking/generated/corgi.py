@@ -580,7 +580,12 @@ class CorgiForwarders:
         )
 
     def publish_many(
-        self, topic: str, items: Iterable[Item] | AsyncIterable[Item], *, acks: Acks = "quorum"
+        self,
+        topic: str,
+        items: Iterable[Item] | AsyncIterable[Item],
+        *,
+        acks: Acks = "quorum",
+        return_errors: bool = False,
     ) -> Outcomes:
         """Publish any number of messages and wait for all of their outcomes.
 
@@ -592,15 +597,19 @@ class CorgiForwarders:
             items: Values, (key, value) pairs or `Message` objects. A `Message` may name its partition, unless it was
                 read from a topic (it has an offset), in which case its key selects the partition.
             acks: As for `publish`.
+            return_errors: Return the errors of failed items among the outcomes, instead of raising.
 
         Returns:
-            The `Receipt` or `CorgiError` of each item, in order.
+            The outcome of each item, in order.
 
         Raises:
-            CorgiError: `unknown-topic`, or `invalid-argument` if `items` is not an iterable of items.
+            CorgiError: The error of the first failed item, once all have an outcome. Its `outcomes` has the `Receipt`
+                or `CorgiError` of each, and it is `in_doubt` unless no item was stored. Also `unknown-topic`, or
+                `invalid-argument` if `items` is not an iterable of items.
         """
         return self._thread.call(
-            lambda: self._mq.publish_many(topic, items, acks=acks), limits.evaluating(items, limits.PUBLISHES)
+            lambda: self._mq.publish_many(topic, items, acks=acks, return_errors=return_errors),
+            limits.evaluating(items, limits.PUBLISHES),
         )
 
     def flush(self) -> None:

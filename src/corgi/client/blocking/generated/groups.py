@@ -115,6 +115,20 @@ class Groups:
             lambda: self._groups.delete(name, if_idle_for=if_idle_for, timeout=timeout), limits.each_request(timeout)
         )
 
+    def create(self, name: str, topic: str) -> None:
+        """Create a group of queue workers in a topic, so that you can pause or purge it before its first worker.
+
+        Its backlog is every stored message. Nothing changes if the group exists there.
+
+        Args:
+            name: The consumer group.
+            topic: A topic with queues.
+
+        Raises:
+            CorgiError: "unknown-topic", or "invalid-argument" for a topic without queues.
+        """
+        self._thread.call(lambda: self._groups.create(name, topic))
+
     def set_filter(self, name: str, topic: str, filter: FilterRules, *, timeout: Duration = "10s") -> None:
         """Give a group only the messages of a topic whose headers match, and replace any filter that it has there.
 

@@ -74,12 +74,13 @@ class Jobs:
 
         Args:
             id: The job's ID, `topic/partition@offset`, or the ID of a timer or of a submitted job.
-            group: The consumer group. A delayed job is cancelled for all groups.
+            group: The consumer group.
             topic: With this, `id` is the ID of a framework's task in that topic, or a name that only one task has.
 
         Raises:
-            CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published, or
-                "unsupported-version" below feature level 5.
+            CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published,
+                "invalid-argument" if other consumer groups would lose a delayed job too, or "unsupported-version"
+                below feature level 5.
         """
         return self._thread.call(lambda: self._jobs.cancel(id, group=group, topic=topic))
 
@@ -91,14 +92,15 @@ class Jobs:
 
         Args:
             topic: The topic.
-            group: The consumer group. Delayed tasks are cancelled for all groups.
+            group: The consumer group.
             task_name: The exact name that Celery, Django, Dramatiq or Taskiq has given the tasks.
 
         Returns:
             The number of cancelled jobs. It may be too low if a leader changed meanwhile.
 
         Raises:
-            CorgiError: "unsupported-version" from a node before release 0.7.0, or below feature level 6.
+            CorgiError: "invalid-argument" if other consumer groups would lose delayed tasks too.
+                "unsupported-version" from a node before release 0.7.0, or below feature level 6.
         """
         return self._thread.call(lambda: self._jobs.cancel_all(topic, group=group, task_name=task_name))
 

@@ -112,7 +112,7 @@ class Queues:
 
         Args:
             topic: The topic.
-            group: The consumer group.
+            group: The consumer group. Before its first worker, create it with `mq.groups.create`.
             key: Pause only this queue. By default, pause the whole group.
         """
         self._thread.call(lambda: self._queues.pause(topic, group=group, key=key))
@@ -153,11 +153,14 @@ class Queues:
 
         Args:
             topic: The topic.
-            group: The consumer group that will not receive the messages. It need not exist yet.
-            delayed: Also cancel the topic's delayed messages. No consumer group receives those.
+            group: The consumer group that will not receive the messages.
+            delayed: Also cancel the topic's delayed messages.
 
         Returns:
             The number of messages purged, including delayed ones. It may be too low if a leader changed meanwhile.
+
+        Raises:
+            CorgiError: "invalid-argument" if other consumer groups would lose delayed messages. Nothing is purged.
         """
         return self._thread.call(lambda: self._queues.purge_all(topic, group=group, delayed=delayed))
 

@@ -65,10 +65,12 @@ class TopicForwarders(Generic[V]):
         items: Iterable[V | tuple[Key, V] | Message[V]] | AsyncIterable[V | tuple[Key, V] | Message[V]],
         *,
         acks: Acks = "quorum",
+        return_errors: bool = False,
     ) -> Outcomes:
         """Like `Corgi.publish_many`. An invalid value raises `codec`, `in_doubt` if earlier ones were published."""
         return self._thread.call(
-            lambda: self._topic.publish_many(items, acks=acks), limits.evaluating(items, limits.PUBLISHES)
+            lambda: self._topic.publish_many(items, acks=acks, return_errors=return_errors),
+            limits.evaluating(items, limits.PUBLISHES),
         )
 
     def queue(self, key: Key, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[V]:

@@ -44,7 +44,7 @@ class Topics:
             partitions: The number of partitions.
             colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
                 group.
-            exist_ok: If the topic exists, return it as it is. A warning is logged if it differs in a setting that
+            exist_ok: If the topic exists, return it as it is. It is still refused if it differs in a setting that
                 cannot be changed.
             results: With queues, keep the results of submitted jobs for this long. This also creates the topics
                 `NAME.results` and `NAME.batches`. The setting `results_group` names the consumer group that gives the

@@ -35,14 +35,10 @@ def was_interrupted(error: BaseException | None) -> bool:
     return isinstance(error, asyncio.CancelledError) or is_timeout
 
 
-def abandon(copy: Delivered[Any], *, sets_cancelled: bool) -> None:
-    """Ask a thread to return. Call this only once its outcome is ignored, or its return would acknowledge the job.
-
-    Handlers may record ``cancelled`` as an operator's decision and skip the next attempt, so it needs their consent.
-    """
+def abandon(copy: Delivered[Any]) -> None:
+    """Ask a thread to return. Call this only once its outcome is ignored, or its return would acknowledge the job."""
     if not copy.cancelled:
-        copy.verdict = ABANDONED  # first, because a thread reads it after it has seen ``cancelled``
-        copy.cancelled = sets_cancelled
+        copy.verdict = ABANDONED
 
 
 class Attempt:

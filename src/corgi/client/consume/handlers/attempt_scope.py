@@ -25,15 +25,14 @@ from weakref import getweakrefcount
 
 from corgi.client.consume.handlers.attempt import Attempt
 
-FINISHED: Final = object()  # the default of ``next``, which is faster than catching StopIteration
 _NOT_STARTED: Final = object()
 
 
 @types.coroutine
 def in_scope(
     attempt: Attempt, context: Context, steps: Generator[Any, Any, Any], awaited: object = _NOT_STARTED
-) -> Generator[Any, Any, None]:
-    """Run the ``__await__()`` of a coroutine to its end. ``awaited`` is what it has yielded, if it has started."""
+) -> Generator[Any, Any, Any]:
+    """Return the value of a coroutine's ``__await__()``. ``awaited`` is what it has yielded, if it has started."""
     thrown: BaseException | None = None
     while True:
         if awaited is not _NOT_STARTED:
@@ -46,13 +45,11 @@ def in_scope(
                 thrown = error
         before = getrefcount(attempt.task) + getweakrefcount(attempt.task) - (attempt.timeout is not None)
         try:
-            awaited = context.run(next, steps, FINISHED) if thrown is None else context.run(steps.throw, thrown)
-        except StopIteration:
-            return
+            awaited = context.run(next, steps) if thrown is None else context.run(steps.throw, thrown)
+        except StopIteration as end:
+            return end.value
         finally:
             after = getrefcount(attempt.task) + getweakrefcount(attempt.task) - (attempt.timeout is not None)
             if after != before or thrown is not None:
                 attempt.is_task_exposed = True  # also after an exception, whose traceback may have held the task
                 thrown = None
-        if awaited is FINISHED:
-            return

@@ -1,4 +1,4 @@
-"""The worker of ``TOPIC.batches``, which runs beside every handler with ``results=True``.
+"""The worker of ``TOPIC.batches``, which runs beside every handler in the topic's ``results_group``.
 
 A batch counts nothing, because a counter goes wrong with every repeated or cancelled job. Its own job asks for the
 outcomes of the others, and once all have ended, publishes the callback atomically with its acknowledgement.

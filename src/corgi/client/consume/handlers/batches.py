@@ -22,11 +22,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, was_interrupted
+from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, abandon, was_interrupted
 from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
 from corgi.client.consume.retry_policy import Rejected, reason_text
-from corgi.client.consume.source import BatchSource, Supply
+from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Supply
 from corgi.client.trace.context import follow_trace
 from corgi.client.transport.shell import Shell
 
@@ -192,7 +192,8 @@ class BatchRunner(HandlerRunner):
                 await asyncio.gather(*map(self._source.start, suspects))
             screened = suspects or self._decode is not None or self._monitor.attempts
             if jobs := self._screen(attempt.batch, copies) if screened else list(copies):
-                await self._call(attempt, jobs, None)
+                returned = await self._call(attempt, jobs, None)
+                error = AttemptWithdrawn() if self._ends_for_results(returned, attempt.batch) else None
         except BaseException as raised:  # noqa: BLE001 - whatever the application raises
             error = self._handler_error(raised)
         finally:
@@ -206,7 +207,7 @@ class BatchRunner(HandlerRunner):
             for copy in copies:
                 verdict, copy.verdict = copy.verdict, SETTLED  # see ``HandlerRunner._attempt``
                 if verdict is not ACKNOWLEDGED and was_interrupted(error):
-                    self._abandon(copy)
+                    abandon(copy)
             self._settle_each(outcomes, None if error is None else self._raised(attempt, error))
         self.notify()  # successors may be ready
 

@@ -65,7 +65,7 @@ class ProgressWriter:
             self._writing.cancel()
 
     def _put(self, message: Delivered[Any], key_of: Callable[[bytes], bytes], value: bytes) -> None:
-        if (token := job_results.token_of(message.headers)) is not None:
+        if (token := job_results.token_of(message.headers)) is not None and message.topic in self._topics:
             self._latest[self._topics[message.topic], message.partition, key_of(token)] = value
             if not self._is_due:
                 self._is_due = True

@@ -23,13 +23,15 @@ from weakref import getweakrefcount
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.attempt_scope import FINISHED, in_scope
+from corgi.client.consume.handlers.attempt_scope import in_scope
+from corgi.client.consume.handlers.results import has_results
 from corgi.client.consume.handlers.runner import HandlerRunner, decoded_value
 from corgi.client.trace.context import current_trace, follow
 
 if TYPE_CHECKING:
     from corgi.client.consume.leases.queue_partition import QueuePartition
 
+_FINISHED = object()
 RUN_MAX = 100  # jobs of one partition, before the next partition has its turn
 WAKEUPS_MAX = 8  # a delivery of up to this many jobs wakes a worker for each, which is cheaper than deferring that
 
@@ -76,6 +78,7 @@ class QuickRunner(HandlerRunner):
         is_traced = current_trace() is not None
         references = getrefcount(attempt.task) + getweakrefcount(attempt.task)
         error: BaseException | None = None
+        returned: object = None
         for earlier, job in enumerate(partition.run_from(message, RUN_MAX)):  # noqa: B007 - read after the loop
             attempt.message = job
             copy = attempt.copy = Delivered(
@@ -88,17 +91,20 @@ class QuickRunner(HandlerRunner):
                 if decode is not None:
                     copy.value = context.run(decoded_value, decode, job)
                 steps = context.run(handler, copy).__await__()
-                awaited = context.run(next, steps, FINISHED)  # the first step of ``in_scope``, without its frames
-                if getrefcount(attempt.task) + getweakrefcount(attempt.task) != references:
-                    attempt.is_task_exposed = True
-                if awaited is not FINISHED:
-                    await in_scope(attempt, context, steps, awaited)
+                try:
+                    awaited = context.run(next, steps)  # the first step of ``in_scope``, without its frames
+                except StopIteration as end:
+                    awaited, returned = _FINISHED, end.value
+                attempt.is_task_exposed |= getrefcount(attempt.task) + getweakrefcount(attempt.task) != references
+                if awaited is not _FINISHED:
+                    returned = await in_scope(attempt, context, steps, awaited)
                     break
             except BaseException as raised:  # noqa: BLE001 - whatever the application raises
                 attempt.copy, attempt.is_task_exposed = None, True
                 error = self._handler_error(raised)
                 break
-            if attempt.is_task_exposed or copy.verdict is not None or clock() > until or is_cancelling():
+            is_plain = copy.verdict is None and (returned is None or not has_results(returned, (job,)))
+            if attempt.is_task_exposed or not is_plain or clock() > until or is_cancelling():
                 break
         else:
             attempt.copy = None
@@ -107,6 +113,8 @@ class QuickRunner(HandlerRunner):
             return
         attempt.copy = None
         self._handled += earlier
+        if returned is not None and self._ends_for_results(returned, (job,)):
+            return
         context.run(self._finish, attempt, job, copy, error, acknowledges=True)
         if is_cancelling():
             await self._absorb_cancellation(attempt.task)

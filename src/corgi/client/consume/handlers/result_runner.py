@@ -1,4 +1,4 @@
-"""The runner behind ``mq.run(..., results=True)``, which stores a handler's return value with the acknowledgement."""
+"""The runner of a topic's ``results_group``, which stores a handler's return value with the acknowledgement."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _NOT_STARTED = object()  # the return value of a request whose caller has stoppe
 
 
 class ResultRunner(HandlerRunner):
-    """``targets`` has the results topic of each topic. Without a ``codec``, a result is bytes, text or None."""
+    """``targets`` maps topics to their results topics. Without a ``codec``, a result is bytes, text or None."""
 
     def __init__(
         self,
@@ -71,8 +71,9 @@ class ResultRunner(HandlerRunner):
 
     async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         token = job_results.token_of(message.headers)
-        if token is None:
-            self._source.ack(message)
+        if token is None or message.topic not in self._targets:
+            if self._codec is not None or not self._ends_for_results(returned, (message,)):
+                self._source.ack(message)
             return
         try:
             result = self._result(message, token, returned)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any
 
 from corgi.base.dead_letters import fits
@@ -85,6 +86,20 @@ class Results:
             self.publish(item[0], item[1], key=item[2] if len(item) == 3 else None)
         else:
             raise _not_a_result(item)
+
+
+def has_results(returned: object, handled: Sequence[Message[Any]]) -> bool:
+    """Return whether a handler's return value has the form of results. The ``handled`` messages themselves are none."""
+    if isinstance(returned, GeneratorType | AsyncGeneratorType):  # its code has not even run
+        return True
+    if isinstance(returned, Message):
+        return all((one.topic, one.offset) != (returned.topic, returned.offset) for one in handled)
+    if not isinstance(returned, list | tuple):
+        return False
+    is_pair = isinstance(returned, tuple) and len(returned) in (2, 3) and isinstance(returned[0], str)
+    if is_pair and isinstance(returned[1], bytes | str):
+        return True
+    return any(has_results(one, handled) for one in returned[:1])
 
 
 def _not_a_result(item: object) -> CorgiError:

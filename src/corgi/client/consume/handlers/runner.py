@@ -22,13 +22,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
+from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy, location
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, abandon, was_interrupted
 from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.placement import Placement
-from corgi.client.consume.handlers.results import Results, is_invalid_result, placed
+from corgi.client.consume.handlers.results import Results, has_results, is_invalid_result, placed
 from corgi.client.consume.handlers.supervision import JobReport, SupervisedRun
 from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run
 from corgi.client.consume.lookups import in_handler
@@ -58,7 +58,6 @@ class RunOptions:
     shutdown_s: float
     threads: bool = False
     retry_missing_outputs: bool = False
-    stop_sets_cancelled: bool = False
     supervised: SupervisedRun | None = None  # None for the SDK's own handlers
 
 
@@ -344,11 +343,22 @@ class HandlerRunner:
             error = self._handler_error(raised)
         finally:
             attempt.copy = None
+        if returned is not None and results is None and self._ends_for_results(returned, (message,)):
+            return
         succeeded = self._finish(attempt, message, copy, error, acknowledges=results is None)
         if attempt.task.cancelling():
             await self._absorb_cancellation(attempt.task)
         if succeeded and results is not None:
             await self._commit(attempt, message, results, returned)
+
+    def _ends_for_results(self, returned: object, handled: Sequence[Delivered[Any]]) -> bool:
+        """End the run if a handler has returned results that nothing would publish. Its messages stay unsettled."""
+        if not has_results(returned, handled):
+            return False
+        text = f'the handler of {location(handled[0])} returned results, which only semantics="exactly_once" publishes'
+        hint = 'use mq.run with semantics="exactly_once", or publish in the handler and return None'
+        self.abort(CorgiError("invalid-argument", text, hint=hint))
+        return True
 
     def _finish(
         self,
@@ -370,7 +380,7 @@ class HandlerRunner:
             is_left_running = was_interrupted(error)
             error = self._apply_verdict(attempt, message, verdict, error)
             if is_left_running and error is not None and not self._at_most_once:  # else no attempt would do the rest
-                self._abandon(copy)
+                abandon(copy)
         if error is None:
             self._handled += 1
             if self._monitor.attempts:
@@ -378,9 +388,6 @@ class HandlerRunner:
             if acknowledges:
                 self._source.ack(message)
         return error is None
-
-    def _abandon(self, copy: Delivered[Any]) -> None:
-        abandon(copy, sets_cancelled=self._options.stop_sets_cancelled and self._is_cancelled())
 
     async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         """Acknowledge a message atomically with what its handler has published and returned."""

@@ -45,6 +45,7 @@ from corgi.client.transport.write_calls import write_call
 from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
+DEAD_LETTER_RETRY_S = 30.0  # the backoff of a message whose dead letter cannot be written
 REQUEST_VERDICTS_MAX = 1_000
 RECEIVE_BYTES = 4 * MIB  # of the values that are leased at once, beyond the first message
 REQUEST_LETTERS_MAX = 80
@@ -248,7 +249,7 @@ def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _
         request = retry_request(verdict.after, DELAY_MS_MAX / 1000)
         after_s = policy.decide(max(receipt.attempt, 1), request if action == "retry" else Rejected())
         if after_s is None:
-            action, after_s = "dead", policy.backoff_max_s if request.after_s is None else request.after_s
+            action, after_s = "dead", DEAD_LETTER_RETRY_S if request.after_s is None else request.after_s
     elif action != "ack":
         raise CorgiError("invalid-argument", f"action must be 'ack', 'retry', 'reject' or 'extend', not {action!r}")
     return _Entry(position, receipt, action, int((after_s or 0) * 1000), verdict)
