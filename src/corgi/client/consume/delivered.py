@@ -338,7 +338,7 @@ class AssignedUnit:
         batched: The offsets of messages that have started in a batch, and are still queued in their lanes.
         finished: Messages whose results wait for the next commit.
         handed: At most once, the messages that wait for the next commit before they are delivered.
-        failing: The messages that have held their lanes through retries for so long that their keys can be parked.
+        failing: The messages that hold their lanes during retries. The runner lists only those that it may park.
         metadata: What another kind of consumer has stored with the checkpoint. It is kept while there are no notes.
         notes: The notes of the last commit, or those that the unit started with.
     """

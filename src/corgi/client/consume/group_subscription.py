@@ -52,7 +52,9 @@ class Batch(list[Delivered[V]], Generic[V]):
             unit: AssignedUnit = message.held
             if message.verdict is not None:
                 continue
-            if unit.progress.open.pop(message.offset, None) is None:
+            if message.offset in unit.failing:
+                message.ack()
+            elif unit.progress.open.pop(message.offset, None) is None:
                 missing += not unit.keeper.at_most_once
             else:
                 unit.running -= 1

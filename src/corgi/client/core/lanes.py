@@ -48,6 +48,12 @@ class Lanes(Generic[T]):
         """Return the items that wait behind the running one of ``key``."""
         return self._lanes.get(key) or ()
 
+    def remove(self, key: Hashable) -> Sequence[T]:
+        """Finish the running item of ``key``, and return all that wait behind it."""
+        queue = self._lanes.pop(key) or ()
+        self.waiting -= len(queue)
+        return queue
+
     def drop_first(self, key: Hashable, count: int) -> None:
         """Remove the first ``count`` items that wait behind the running one of ``key``."""
         if queue := self._lanes[key]:
@@ -63,6 +69,9 @@ class Lanes(Generic[T]):
                 queue.clear()
         self.waiting = 0
         return found
+
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._lanes
 
     def __len__(self) -> int:
         """Return the number of keys with a running item."""

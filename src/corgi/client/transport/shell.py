@@ -343,8 +343,7 @@ class Shell:
         self._timer = None
         if blocked_s > STALL_WARNING_S and self.core.memberships.next_deadline() is not None:
             logger.warning(
-                "the event loop was blocked for %.1f s: move blocking calls such as time.sleep to "
-                "asyncio.to_thread; a group evicts consumers that send no heartbeat for their session_timeout",
+                "the event loop was blocked for %.1f s: move blocking calls such as time.sleep to asyncio.to_thread",
                 blocked_s,
             )
         if lateness > LATE_S:

@@ -64,6 +64,24 @@ async def test_iteration_continues_the_attempts(mq, name):
     assert attempts == [1, 2, 3]
 
 
+@pytest.mark.parametrize("in_batches", [False, True])
+async def test_iteration_keeps_the_order_of_a_failing_key(mq, name, in_batches):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [(b"a", b""), (b"b", b"")] * 5)
+    now, handled = asyncio.get_running_loop().time, defaultdict(list)
+    restored_at = now() + 8
+    async with mq.subscribe(name, group="g") as messages:
+        async for given in messages.batches() if in_batches else messages:
+            async with given:
+                if now() < restored_at and (in_batches or given.offset == 0):
+                    raise ConnectionError
+                for message in given if in_batches else [given]:
+                    handled[message.key].append(message.offset)
+            if sum(map(len, handled.values())) == 10:
+                break
+    assert handled == {b"a": [0, 2, 4, 6, 8], b"b": [1, 3, 5, 7, 9]}
+
+
 async def test_reset_forgets_the_attempts(mq, name):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"bad")

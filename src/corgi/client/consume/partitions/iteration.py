@@ -4,7 +4,8 @@ This state is separate from the subscription object, so that messages can still 
 dropped the iterator.
 
 Invariant: at least once, an offset is committed only after its message was acknowledged or dead-lettered. At most once,
-a message is delivered only after its offset was committed.
+a message is delivered only after its offset was committed. While a message is being retried, no later one of its key is
+delivered.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import logging
 from collections import deque
 from collections.abc import Sequence
 from math import inf
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -81,6 +83,8 @@ class GroupIteration:
         unit: AssignedUnit = message.held
         if not self.at_most_once:
             if unit.state is not UnitState.ACTIVE or message.offset not in unit.progress.open:
+                return False
+            if unit.failing and self._waits_for_its_key(message):
                 return False
             unit.running += 1
         if self._decode is not None:
@@ -183,6 +187,8 @@ class GroupIteration:
         if message.verdict is not REQUEUED:
             unit.running -= 1
         message.verdict = ACKNOWLEDGED
+        if unit.failing:
+            self._release_key(message)
         self.finished(unit)
 
     def finished(self, unit: AssignedUnit) -> None:
@@ -206,8 +212,12 @@ class GroupIteration:
         message.verdict = REQUEUED
         message.held.running -= 1
         again = replace(message, value=stored_value(message), attempt=message.attempt + 1, verdict=None)
-        self._retries[id(again)] = self._shell.loop.call_later(delay_s, self._resume, again)
-        self.finished(message.held)
+        unit: AssignedUnit = message.held
+        if message.key is not None and message.offset not in unit.failing and unit.lanes.enter(message.key, again):
+            unit.failing[message.offset] = again
+        if message.key is None or message.offset in unit.failing:  # otherwise it follows an earlier failure of its key
+            self._retries[id(again)] = self._shell.loop.call_later(delay_s, self._resume, again)
+        self.finished(unit)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
@@ -215,9 +225,27 @@ class GroupIteration:
         if is_held(message):
             message.held.running -= 1
             self.member.commit(message, results, failure)
+            self._release_key(message)
             self._close_if_abandoned()
 
     # Internals
+
+    def _waits_for_its_key(self, message: Delivered[Any]) -> bool:
+        """Queue a message behind an earlier one of its key that is being retried, if there is one."""
+        unit: AssignedUnit = message.held
+        if message.key not in unit.lanes or message.offset in unit.failing:
+            return False
+        unit.lanes.enter(message.key, message)
+        return True
+
+    def _release_key(self, message: Delivered[Any]) -> None:
+        """Deliver the messages that have waited for the retries of this one."""
+        unit: AssignedUnit = message.held
+        if message.offset in unit.failing:
+            del unit.failing[message.offset]
+            followers = sorted(unit.lanes.remove(message.key), key=attrgetter("offset"), reverse=True)
+            self.waiting.extendleft(followers)
+            self._changed.set()
 
     def _settle_unsuccessful(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict.action is Action.POSTPONE:
