@@ -237,7 +237,7 @@ class Changes:
         now_ms = self._host.timekeeper.bounds_ms()[0]
         if due := [name for name, until_ms in expiries.items() if until_ms <= now_ms]:
             entries = [("drop-old-password", name, "it has expired") for name in due if expiries[name]]
-            self._submit(None, Change(), entries[:EDITS_MAX], SUBMIT_S)
+            _ = self._submit(None, Change(), entries[:EDITS_MAX], SUBMIT_S)
 
     def authorize(self, caller: Caller, request: str) -> None:
         """Raise CorgiError "permission-denied" unless the caller may manage users."""
