@@ -48,6 +48,7 @@ from corgi.state.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.dedup import DedupIds
 from corgi.state.ending_ranges import EndingRanges, Reason
 from corgi.state.freeze import check_not_frozen
+from corgi.state.group_uses import check_first_worker
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
 from corgi.state.nodes import Nodes, has_node_records
 from corgi.state.outcomes import AppendResult, Window
@@ -595,6 +596,8 @@ class GroupState:
             check_no_join(value, self.level)
         after = settled.stage(key, value, log, self.level, self.elapsed_ms, self.queue_transactions)
         before = settled.find(key)
+        if (before is None or before.unstarted) and after and after.workers and self.level >= levels.SEPARATE_CONSUMERS:
+            check_first_worker(self.cursors, key)
         settled.put(key, after)
         if log is None or (log.mirror is None and key.group != log.settings.results_group):
             return lambda: settled.put(key, before)

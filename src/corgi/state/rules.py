@@ -42,10 +42,12 @@ from corgi.state.compaction import restart_incomplete
 from corgi.state.cursors import CursorKey
 from corgi.state.data_records import DataRecordKind, stage_record
 from corgi.state.group_state import GroupState
+from corgi.state.group_uses import check_subscriber
 from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.legacy_log_time import set_time_back
 from corgi.state.outcomes import AppendResult
 from corgi.state.reclaim import apply_trim_settled
+from corgi.state.settlement_records import SettledKey
 from corgi.state.transaction_rules import apply_open
 from corgi.state.unique_names import follow_fired
 
@@ -432,7 +434,14 @@ def _owner(state: GroupState, body: Buffer) -> Verdict:
     coordinators = state.cursors.coordinators
     if coordinators.refuses(wanted.group, wanted.term):
         return _DEPOSED_COORDINATOR
+    is_native_member = wanted.member and not wanted.beside_pending  # Kafka's clients keep the rules of their protocol
     try:
+        if (
+            is_native_member
+            and state.level >= levels.SEPARATE_CONSUMERS
+            and state.partitions[key.topic, key.partition].settings.queues
+        ):
+            check_subscriber(state.settled, state.cursors, SettledKey(key.group, key.topic, key.partition))
         state.cursors.own(key, wanted.owner_epoch, wanted.member, state.level, beside_pending=wanted.beside_pending)
     except CorgiError as error:
         return error.kind.number, error.message

@@ -510,7 +510,11 @@ class Coordinator(Service):
         self._host.count("group_claims")
         number = self._topics.group_of(topic, partition)
         failure = await failure_of(term.owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
-        if failure is not None and failure.code == "too-many-groups" and transfer.member in group.members:
+        if (
+            failure is not None
+            and failure.code in ("too-many-groups", "inconsistent-protocol")
+            and transfer.member in group.members
+        ):
             group.members[transfer.member].refusal = failure
         known = failure is None or failure.code == "consumer-fenced"
         group.transferred(transfer.unit, known=known)

@@ -39,6 +39,7 @@ from corgi.broker.service.scopes import scoped
 from corgi.broker.service.service import Service
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
+from corgi.state.group_uses import check_first_worker, has_workers_state
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import LOCKS_FACTOR
 from corgi.state.settlement_records import SettledKey, Settlement
@@ -68,10 +69,16 @@ class Polls(Service):
 
         def begin(part: Partition) -> None:
             index_of(part)
+            machine, key = (
+                self.host.groups[part.group].machine,
+                SettledKey(message.group, message.topic, message.partition),
+            )
+            if is_new := not has_workers_state(machine.settled, key):
+                check_first_worker(machine.cursors, key)
             if message.unordered and self._led.settled(part, message.group).controls.key_concurrency == 1:
                 change = Settlement(controls=ControlChange(key_concurrency=CONCURRENCY_MAX))
                 self._led.write_settlement(part, message.group, change, prepared)
-            elif message.attempts and self._is_new(part, message.group):  # like a worker, it creates its group
+            elif message.attempts and is_new:  # like a worker, it creates its group
                 self._led.write_settlement(part, message.group, Settlement(), prepared)
             elif not client.closed:
                 self._add(_Poll(self, self._led.consumers_of(part, message.group), client, correlation, message))
@@ -96,11 +103,6 @@ class Polls(Service):
             self.leasing.refund(work, work.timed.of_holder(holder_number(message.holder)), answer)
 
         self._led.with_partition(message.topic, message.partition, end, answer)
-
-    def _is_new(self, part: Partition, group: str) -> bool:
-        key = SettledKey(group, part.log.topic, part.log.partition)
-        settled = self.host.groups[part.group].machine.settled.find(key)
-        return settled is None or settled.unstarted
 
     def _add(self, poll: _Poll) -> None:
         work, mine = poll.at, self._by_client.get(poll.client, {})

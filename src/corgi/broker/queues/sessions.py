@@ -38,8 +38,9 @@ from corgi.broker.queues.workers import Attachment, Worker, is_waiting_suspect
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
+from corgi.state.group_uses import check_first_worker, has_workers_state
 from corgi.state.outcomes import Outcome
-from corgi.state.settlement_records import Settlement
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire import queue_messages as q
 
 CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time
@@ -104,6 +105,12 @@ class WorkerSessions(Service):
 
     def _attach(self, part: Partition, client: ClientSession, message: q.Work, answer: Attached) -> None:
         index = index_of(part)
+        machine, key = (
+            self._host.groups[part.group].machine,
+            SettledKey(message.group, message.topic, message.partition),
+        )
+        if not has_workers_state(machine.settled, key):  # the state checks this again, in case a subscriber joins now
+            check_first_worker(machine.cursors, key)
         if message.queue is not None and index.priorities > 1:
             text = "a single queue cannot be read in a topic with priorities"
             raise CorgiError("invalid-argument", text, hint="use mq.run or mq.receiver, which take from all queues")
@@ -120,7 +127,7 @@ class WorkerSessions(Service):
         worker.note_continuing(message.continuing)
         if message.named:
             names = {
-                at: KEYLESS if key is None else index.name_of(key, priority) for at, key, priority in message.named
+                at: KEYLESS if one is None else index.name_of(one, priority) for at, one, priority in message.named
             }
             work.dispatch.handover.named(worker, names)
             self._host.count("queue_keys_reported", len(names))
