@@ -4,9 +4,10 @@ import asyncio
 from functools import partial
 
 import pytest
-from mirror_fixture import false_on_error, rows, two_clusters
+from mirror_fixture import committed, false_on_error, rows, two_clusters
 
 from corgi import CorgiError
+from corgi.broker.consumers.resets import GroupResets
 from corgi.client.admin.mirrors import frozen_topics
 from corgi.mirror import promotion
 from corgi.mirror.comparison import compare_topics
@@ -175,3 +176,32 @@ async def test_login_that_cannot_see_the_spools_promotes_with_a_warning(world, m
 
     monkeypatch.setattr(CorgiSource, "spooling_nodes", deny)
     assert "spools" in (await world.promote()).warnings[0]
+
+
+async def test_promotion_waits_for_an_open_reset(world, monkeypatch):
+    async def held(self, term, number, targets, *, promised):
+        while promised and not released.is_set():
+            has_begun.set()
+            await self._sleeps.sleep(0.01)
+        return await write_targets(self, term, number, targets, promised=promised)
+
+    await world.source.topics.create("two", partitions=2)
+    await world.fill("two", 2)
+    await world.commit("readers", 1, "two")
+    await world.copy("two")
+    has_begun, released, write_targets = asyncio.Event(), asyncio.Event(), GroupResets._write_targets
+    monkeypatch.setattr(GroupResets, "_write_targets", held)
+    reset = asyncio.create_task(world.source.groups.reset("readers", "two", 0, timeout=PATIENCE_S))
+    await has_begun.wait()
+    with pytest.raises(CorgiError, match="readers is still being reset"):
+        await world.promote()
+    promoting = asyncio.create_task(world.promote(catch_up_s=PATIENCE_S))
+    await eventually(lambda: is_frozen(world.source, "two"))
+    released.set()
+    await reset
+    await promoting
+    assert await committed(world.target, "readers") == {0: 0, 1: 0}
+
+
+async def is_frozen(mq, name):
+    return any(info.name == name and info.settings.is_frozen for info in await frozen_topics(mq._shell))

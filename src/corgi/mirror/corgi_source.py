@@ -36,7 +36,7 @@ from corgi.mirror.source import (
     SourceTopic,
 )
 from corgi.mirror.user_directory import UserDirectory
-from corgi.wire.group_messages import Cursors, CursorsReply
+from corgi.wire.group_messages import Cursors, CursorsReply, ListGroups, ListGroupsReply
 from corgi.wire.messages import (
     AlterTopic,
     Fetch,
@@ -111,6 +111,9 @@ class CorgiSource:
         found: dict[int, int | None] = dict.fromkeys(node.node for node in await linked_nodes(self._mq))
         found |= {reply.node: round(reply.counters.get("spool_messages", 0)) for reply in await self._mq.status()}
         return {node: count for node, count in found.items() if count != 0}
+
+    async def resetting_groups(self) -> Sequence[str]:
+        return (await ask_for(self._shell, ListGroups(), ListGroupsReply)).resetting
 
     async def busy_groups(self) -> list[str]:
         return [group.name for group in await self._mq.groups.list() if group.members and group.kind != "share"]

@@ -2,7 +2,7 @@
 
 A freeze has two stages. While a topic drains, it delivers no further jobs, so those that are running can publish and be
 acknowledged, and prepared messages can be committed. Once it is frozen, only open transactions and spools can still add
-to it, and both are waited for.
+to it, and open resets can move its offsets. All of them are waited for.
 
 Invariant: a freeze is undone only after the target has shown that the topic's copy still follows.
 """
@@ -66,8 +66,8 @@ class Freezing:
     ) -> Findings:
         """Freeze the topics that the source lets this login freeze. Raises CorgiError.
 
-        It waits up to ``drain_s`` for running jobs, and up to ``patience_s`` for transactions and spools. With
-        ``force``, a topic that cannot be frozen at the moment is left for the mirror.
+        It waits up to ``drain_s`` for running jobs, and up to ``patience_s`` for transactions, spools and resets.
+        With ``force``, a topic that cannot be frozen at the moment is left for the mirror.
         """
         found, freezer = Findings([], []), source.freezer
         if freezer is None:
@@ -356,7 +356,8 @@ async def _promised_writes(freezer: Freezer, topics: Sequence[SourceTopic]) -> l
             found.append(f"{name}/{partition} was unfrozen in the source")
         elif one.in_transaction:
             found.append(f"{name}/{partition} has a transaction that has not ended")
-    return found
+    resetting = await freezer.resetting_groups() if topics else ()
+    return found + [f"the consumer group {name} is still being reset in the source" for name in resetting]
 
 
 def _reason(error: CorgiError) -> str:

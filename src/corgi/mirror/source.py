@@ -160,6 +160,10 @@ class Freezer(Protocol):
         """Return the nodes whose spools may have messages of these topics, and how many; None if one is silent."""
         ...
 
+    async def resetting_groups(self) -> Sequence[str]:
+        """Return the consumer groups whose reset may still move offsets in a frozen topic."""
+        ...
+
     async def busy_groups(self) -> list[str]:
         """Return the consumer groups that commit offsets and have members."""
         ...

@@ -1,7 +1,8 @@
 """The rules of a frozen topic, which has been handed over to another cluster (ADR 51).
 
 Invariant: once a partition has applied its freeze, only two things add to it, because both were promised earlier: the
-marker that ends an open transaction, and batches that a spool has acknowledged.
+marker that ends an open transaction, and batches that a spool has acknowledged. Likewise, a consumer group's reset that
+has begun in the topic still moves its offsets (``state/reset_steps``).
 """
 
 from __future__ import annotations

@@ -14,21 +14,28 @@ from collections.abc import Callable
 
 import msgspec
 
+from corgi.base import levels
+from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.state.commands import CoordinatorTerm, Natural
 from corgi.state.consumer_groups import DELETE_IDLE_GROUPS
 from corgi.state.cursors import NO_RESET, SETTLEMENT, CheckpointKey, CursorKey
 from corgi.state.group_state import GroupState
+from corgi.state.index import PartitionLog
 from corgi.state.settlement_records import SettledKey
 
 
 class ResetStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The record of a command that appends a reset under ``key`` to `__checkpoints` (level 9)."""
+    """The record of a command that appends a reset under ``key`` to `__checkpoints` (level 9).
+
+    ``promised``: the reset has changed another partition of the topic, so a freeze does not refuse it (level 11).
+    """
 
     key: CheckpointKey
     number: Natural
     term: CoordinatorTerm | None
+    promised: bool = False
 
 
 def stage_step(state: GroupState, step: ResetStep) -> Callable[[], None]:
@@ -50,6 +57,14 @@ def stage_step(state: GroupState, step: ResetStep) -> Callable[[], None]:
     elif state.settled.is_full(key, state.level):  # the append's "overloaded" would be retried for ever
         raise CorgiError("too-many-groups", f"a partition has too many consumer groups; {DELETE_IDLE_GROUPS}")
     return lambda: _number_set(state, key, step.number)
+
+
+def promised_partition(state: GroupState, step: Buffer) -> PartitionLog | None:
+    """Return the partition of an encoded, valid step, if it is frozen and must accept the step nevertheless."""
+    decoded = msgspec.msgpack.decode(step, type=ResetStep)
+    log = state.partitions.get((TopicId(decoded.key.topic), decoded.key.partition))
+    is_promised = decoded.promised and state.level >= levels.PROMISED_RESETS
+    return log if is_promised and log is not None and log.frozen else None
 
 
 def _check_order(step: ResetStep, last_number: int) -> None:

@@ -47,6 +47,7 @@ from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.legacy_log_time import set_time_back
 from corgi.state.outcomes import AppendResult
 from corgi.state.reclaim import apply_trim_settled
+from corgi.state.reset_steps import promised_partition
 from corgi.state.settlement_records import SettledKey
 from corgi.state.transaction_rules import apply_open
 from corgi.state.unique_names import follow_fired
@@ -81,6 +82,9 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
         commit = stage_record(state, data.records) if data.records else None
     except CorgiError as error:
         return (error.kind.number, error.message), ()
+    is_reset = commit is not None and data.records[0].kind == DataRecordKind.RESET_STEP
+    if is_reset and (log := promised_partition(state, data.records[0].body)) is not None:
+        return _apply_thawed(state, log, value, body_at, end)
     verdict = _check_guards(state, data)
     if verdict is None:
         return _already_committed(state, value, data)
@@ -107,6 +111,17 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     elif accepted:
         follow_fired(state, value, data.appends, results)
     return _DONE, tuple(results)
+
+
+def _apply_thawed(
+    state: GroupState, log: PartitionLog, value: Buffer, body_at: int, end: int
+) -> tuple[Verdict, tuple[AppendResult, ...]]:
+    """Apply a DATA command as if a partition were not frozen."""
+    log.frozen = False
+    try:
+        return apply_atomic(state, value, body_at, end)
+    finally:
+        log.frozen = True
 
 
 def _was_accepted(state: GroupState, data: Data) -> bool:

@@ -250,6 +250,7 @@ class ListGroupsReply(WireMessage, frozen=True, array_like=True, gc=False):
     error: int
     message: str = ""
     groups: tuple[GroupSummary, ...] = ()
+    resetting: tuple[str, ...] = ()  # the consumer groups whose reset is decided, and not complete
 
 
 class DescribeGroup(WireRequest, frozen=True, array_like=True, gc=False):

@@ -13,7 +13,6 @@ from corgi.broker.consumers import reset_writes, resets
 from corgi.broker.service.futures import Future
 from corgi.client.transport.requests import ask_for, info_of
 from corgi.wire.group_messages import ResetGroup, ResetGroupReply
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 each_topic = pytest.mark.parametrize("topic", ["events", "jobs"])
@@ -94,7 +93,6 @@ def test_freeze_during_a_reset_is_reported_truly_and_blocks_nothing(topic):
 
 
 @each_topic
-@pytest.mark.known_issue("freeze-splits-a-reset")
 def test_freeze_during_a_reset_leaves_all_or_nothing(topic):
     outcomes = []
 
@@ -105,7 +103,7 @@ def test_freeze_during_a_reset_leaves_all_or_nothing(topic):
         outcomes.append(await offsets(scene.mq, topic))
 
     after_each_write(used_group, partial(rewind, topic), check)
-    expect([outcome for outcome in outcomes if outcome not in ([0, 0], [1, 1])], [])
+    assert {tuple(outcome) for outcome in outcomes} == {(0, 0), (1, 1)}
 
 
 @each_topic

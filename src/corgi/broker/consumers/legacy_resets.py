@@ -14,7 +14,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GroupId
 from corgi.broker.consumers.records import StoredReset
-from corgi.broker.consumers.reset_writes import append, rounds_of, write_round
+from corgi.broker.consumers.reset_writes import append, rounds_of, targets_of, write_round
 from corgi.broker.consumers.terms import Term
 from corgi.broker.service.host import ServiceHost
 from corgi.state.cursors import CursorKey
@@ -38,7 +38,7 @@ class LegacyResets:
     async def write(self, term: Term, reset: StoredReset) -> None:
         """Write a reset up to its first failed round. The error is a refusal only if no offset has changed."""
         append_once = partial(self._append_once, reset.token)
-        for rounds_before, targets in enumerate(rounds_of(reset)):
+        for rounds_before, targets in enumerate(rounds_of(targets_of(reset))):
             if failures := list((await write_round(self._host, term, targets, append_once)).values()):
                 has_written = rounds_before > 0 or len(failures) < len(targets)
                 raise write_error(failures[0], in_doubt=has_written or any(one.in_doubt for one in failures))

@@ -17,6 +17,7 @@ from corgi.broker.consumers.protocol import topics_wanted_by_any
 from corgi.broker.consumers.records import (
     StoredClassic,
     StoredGroup,
+    StoredReset,
     StoredRoster,
     StoredShare,
     decode_record,
@@ -113,11 +114,15 @@ class Settles(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A consumer group that a Paxos group knows by its record, its settled sets, or (if neither is set) its cursors."""
+    """A consumer group that a Paxos group knows by its record, its settled sets, or (if neither is set) its cursors.
+
+    ``is_resetting``: the consumer group has a reset that is decided, and not complete.
+    """
 
     name: str
     recorded: Recorded | None = None
     settles: Settles | None = None
+    is_resetting: bool = False
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -220,6 +225,9 @@ def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:
     def wanted(name: str) -> bool:
         return homes is None or kept_in(name, asked.groups) in homes
 
+    for _, body in list(machine.consumer_groups.open_resets.values()):
+        reset = decode_record(body)
+        yield Named(reset.group, is_resetting=True) if isinstance(reset, StoredReset) and wanted(reset.group) else None
     for name, kept in machine.consumer_groups.by_name.copy().items():
         is_listed = wanted(name) and not name.startswith(SETTINGS_PREFIX)
         yield Named(name, _recorded(kept.body, _roster_size(group, name))) if is_listed else None

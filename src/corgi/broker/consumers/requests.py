@@ -114,7 +114,8 @@ class GroupRequests(Service):
         names = NamesOf(self._host.options.groups)
         results = await self._queries.query_all(client, NAMES, names, timeout_s(message.timeout_ms))
         results.check()
-        return g.ListGroupsReply(OK, "", await self._summaries(client, results))
+        resetting = tuple([row.name for row in results.all() if row.is_resetting])
+        return g.ListGroupsReply(OK, "", await self._summaries(client, results), resetting)
 
     @handles(g.DescribeGroup, permission=on_group(Operation.DESCRIBE), reply_filter=rules.visible_description)
     async def describe(self, client: ClientSession, message: g.DescribeGroup) -> g.DescribeGroupReply:

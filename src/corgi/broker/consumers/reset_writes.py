@@ -6,13 +6,13 @@ written under that epoch, so a concurrent transfer makes it fail. A settled set 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from itertools import chain, islice
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
-from corgi.base.ids import CHECKPOINTS, GroupId, Offset
+from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.settlements import Cause
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.changes import COMMANDS_COST, all_applied
@@ -51,15 +51,26 @@ def units_of(reset: StoredReset) -> list[Unit]:
     return units + [(topic, partition, 0) for topic, partition, _ in reset.sets]
 
 
-def rounds_of(reset: StoredReset) -> Iterator[list[Target]]:
-    cursors = (
-        Target(CursorKey(reset.group, topic, partition, slice_), offset)
-        for topic, partition, offset in reset.cursors
-        for slice_ in range(reset.slices)
-    )
-    sets = (Target(SettledKey(reset.group, topic, partition), offset) for topic, partition, offset in reset.sets)
-    targets = chain(cursors, sets)
-    while part := list(islice(targets, ROUND_UNITS_MAX)):
+def targets_of(reset: StoredReset) -> Iterator[Target]:
+    for topic, partition, offset in reset.cursors:
+        for slice_ in range(reset.slices):
+            yield Target(CursorKey(reset.group, topic, partition, slice_), offset)
+    for topic, partition, offset in reset.sets:
+        yield Target(SettledKey(reset.group, topic, partition), offset)
+
+
+def first_targets(reset: StoredReset) -> dict[TopicId, Target]:
+    """Return one target in each topic, the same at every call."""
+    cursors = [
+        Target(CursorKey(reset.group, topic, partition, 0), offset) for topic, partition, offset in reset.cursors
+    ]
+    sets = [Target(SettledKey(reset.group, topic, partition), offset) for topic, partition, offset in reset.sets]
+    return {target.key.topic: target for target in reversed(cursors + sets)}
+
+
+def rounds_of(targets: Iterable[Target]) -> Iterator[list[Target]]:
+    remaining = iter(targets)
+    while part := list(islice(remaining, ROUND_UNITS_MAX)):
         yield part
 
 

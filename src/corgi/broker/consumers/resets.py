@@ -5,6 +5,8 @@ The coordinator runs one reset of a consumer group at a time, in the order of th
 1. Check every reason for a refusal, and take the units out of the assignment.
 2. Decide, by writing a record with the targets in its own Paxos group. Its number is above any that they have.
 3. Write each target under that number (``state/reset_steps``), until it is applied or refused permanently.
+   One target in each topic goes first. If a freeze refuses it, the topic stays as it is. Otherwise the others are
+   promised, and a promotion that freezes the topic waits for the record to be deleted.
 4. Delete the record, and store the request's token, by which a repetition is recognised.
 
 A coordinator that finds such a record continues at step 3, before it serves any request.
@@ -14,7 +16,7 @@ Invariant: while the record exists, the consumer group's term has it in ``resets
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -29,7 +31,15 @@ from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.legacy_resets import LegacyResets
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.records import Position, StoredReset, decode_record, encode_record
-from corgi.broker.consumers.reset_writes import Target, append, rounds_of, units_of, write_round
+from corgi.broker.consumers.reset_writes import (
+    Target,
+    append,
+    first_targets,
+    rounds_of,
+    targets_of,
+    units_of,
+    write_round,
+)
 from corgi.broker.consumers.terms import Records, Term, Terms
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -128,26 +138,38 @@ class GroupResets:
     async def _complete(self, term: Term, reset: StoredReset) -> None:
         """Take steps 3 and 4. Raises a permanent error, as from a topic that was frozen just now, after both."""
         version = self._terms.version(term, reset_key(reset.group))
-        refusals: list[CorgiError] = []
-        count = 0
-        for targets in rounds_of(reset):
-            count += len(targets)
-            refusals += await self._write_targets(term, reset.number, targets)
+        firsts = first_targets(reset)
+        refusals = await self._write_targets(term, reset.number, firsts.values(), promised=False)
+        frozen = {target.key.topic for target, error in refusals.items() if error.code == "topic-frozen"}
+        count = len(firsts)
+
+        def others() -> Iterator[Target]:
+            nonlocal count
+            for target in targets_of(reset):
+                if target.key.topic not in frozen and target != firsts[target.key.topic]:
+                    count += 1
+                    yield target
+
+        refusals |= await self._write_targets(term, reset.number, others(), promised=True)
         await self._close(term, reset, version, is_whole=not refusals)
         if refusals:
-            raise write_error(refusals[0], in_doubt=len(refusals) < count)
+            raise write_error(next(iter(refusals.values())), in_doubt=len(refusals) < count)
 
-    async def _write_targets(self, term: Term, number: int, targets: list[Target]) -> list[CorgiError]:
-        """Write one round until no retry can help, and return the errors of the targets that were refused."""
-        refusals: list[CorgiError] = []
-        delays_s = _backoff_s()
-        while True:
-            failures = await write_round(self._host, term, targets, partial(self._append_once, term, number))
-            refusals += [failure for failure in failures.values() if not failure.retryable]
-            targets = [target for target, failure in failures.items() if failure.retryable]
-            if not targets:
-                return refusals
-            await self._sleeps.sleep(next(delays_s))
+    async def _write_targets(
+        self, term: Term, number: int, targets: Iterable[Target], *, promised: bool
+    ) -> dict[Target, CorgiError]:
+        """Write each round until no retry can help, and return the errors of the targets that were refused."""
+        refusals: dict[Target, CorgiError] = {}
+        append_once = partial(self._append_once, term, number, promised=promised)
+        for some in rounds_of(targets):
+            remaining, delays_s = some, _backoff_s()
+            while True:
+                failures = await write_round(self._host, term, remaining, append_once)
+                refusals |= {target: failure for target, failure in failures.items() if not failure.retryable}
+                if not (remaining := [target for target in failures if target not in refusals]):
+                    break
+                await self._sleeps.sleep(next(delays_s))
+        return refusals
 
     async def _close(self, term: Term, reset: StoredReset, version: int, *, is_whole: bool) -> None:
         """Take step 4. The repetition of a reset that is not whole is a new one."""
@@ -173,10 +195,10 @@ class GroupResets:
         return await failure_of(written)
 
     async def _append_once(
-        self, term: Term, number: int, group: GroupId, _key: CursorKey | SettledKey, batch: bytes
+        self, term: Term, number: int, group: GroupId, _key: CursorKey | SettledKey, batch: bytes, *, promised: bool
     ) -> None:
         key, _ = read_checkpoint(batch)
-        await append(self._host, group, batch, [data_record(ResetStep(key, number, term.fence.term))])
+        await append(self._host, group, batch, [data_record(ResetStep(key, number, term.fence.term, promised))])
 
 
 def _dedup_id(name: str, token: str) -> bytes:

@@ -48,7 +48,7 @@ def visible_groups(check: Check, reply: g.ListGroupsReply) -> g.ListGroupsReply:
         for group in reply.groups
         if check.sees_group(group.name)
     ]
-    return replace(reply, groups=tuple(groups))
+    return replace(reply, groups=tuple(groups), resetting=tuple(filter(check.sees_group, reply.resetting)))
 
 
 def visible_idle_groups(check: Check, reply: g.ListIdleGroupsReply) -> g.ListIdleGroupsReply:
