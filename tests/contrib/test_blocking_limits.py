@@ -222,8 +222,8 @@ TABLE = [
 # These wait for no answer of the client's thread, but for a message, with a timeout in the caller's thread.
 TESTED_BELOW = {"Receiver.receive", "Receiver.__next__"}
 WORKERS_ONLY = {"DramatiqBroker.consume", "DramatiqBroker.emit_before", "DramatiqBroker.emit_after"}
-WORKERS_ONLY |= {"Channel.start", "Channel.settle", "Channel.forget"}
-DATABASE_ONLY = {"DjangoStoredOutbox.status"}
+WORKERS_ONLY |= {"Channel.start", "Channel.settle", "Channel.forget", "Channel.acknowledge"}
+DATABASE_ONLY = {"DjangoStoredOutbox.status", "DjangoStoredOutbox.confirm", "DjangoBackend.check"}
 GIVE_UP_QUIETLY = {"Outbox.close", "StoredOutbox.close", "DjangoOutbox._send", "Channel.close"}
 RECONNECTING = ("sync.", "celery.", "Celery", "Channel", "Dramatiq", "Django")  # a forked child gets a new client
 

@@ -259,9 +259,15 @@ async def promote(source, standby, topic):
             await world.promote()
 
 
+@pytest.fixture
+def resettable(monkeypatch):
+    """Let a reset stand in for a committed offset that lags behind the database's."""
+    monkeypatch.setattr("corgi.client.consume.handlers.database_source.DATABASE_NOTE", "")
+
+
 @pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
 @pytest.mark.parametrize("copied", ["t", "t.*"])
-async def test_promoted_standby_has_each_dead_letter_once(engine, copied):
+async def test_promoted_standby_has_each_dead_letter_once(engine, copied, resettable):
     """A mirror copies committed offsets later than messages."""
     database, stop = Database(engine), asyncio.Event()
     database.create_table()
@@ -318,7 +324,9 @@ async def test_standby_of_an_unused_standby_continues_from_the_first_cluster(eng
         assert await handle(third.servers, database, "t", last=b"backlog", start="latest") == [b"backlog"]
 
 
-async def test_offset_ahead_of_the_committed_one_is_accepted_only_in_its_history(servers, name, engine, monkeypatch):
+async def test_offset_ahead_of_the_committed_one_is_accepted_only_in_its_history(
+    servers, name, engine, monkeypatch, resettable
+):
     database = Database(engine)
 
     async def continue_ahead(value):

@@ -106,10 +106,21 @@ async def test_the_stored_position_takes_precedence_over_the_cursor(
         assert database.set_offset(name, name, partition, 40) == 1
     await run_until_booked(mq, database, name)
     assert booked(engine) == everything()
-    await mq.groups.reset(name, name, "earliest")
+
+
+async def test_reset_is_refused_while_the_database_has_the_offsets(
+    mq: corgi.Corgi, name: str, engine: sa.Engine
+) -> None:
+    async def handle(_message: corgi.Delivered[bytes]) -> None:
+        pass
+
+    await fill(mq, name)
+    await run_until_booked(mq, Database(engine), name)
+    with pytest.raises(corgi.CorgiError, match="set_offset"):
+        await mq.groups.reset(name, name, "earliest", partitions=[0])
     await mq.publish(name, b"last", partition=0)
-    await run_until_booked(mq, database, name, COUNT + 1)
-    assert booked(engine) == everything() + Counter(["last"])
+    await mq.run(handle, name, group=name, until_idle=True)
+    assert await mq.groups.reset(name, name, "earliest", partitions=[0]) == {0: 0}
 
 
 async def test_latest_is_decided_once(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:

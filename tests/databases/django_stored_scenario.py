@@ -81,6 +81,7 @@ def check_search_path():
 
 
 def check_burst():
+    call_command("corgi_outbox", "confirm")
     follow_up.enqueue()
     with patch.object(relay, "POLL_GROWTH", 1000), patch.object(relay, "POLL_S_MAX", PATIENCE_S):
         call_command("corgi_worker", burst=True, threads=1)

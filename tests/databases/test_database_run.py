@@ -627,7 +627,7 @@ async def test_idle_timeout_frees_the_partition_of_a_frozen_worker(shop, servers
 
 
 @pytest.mark.parametrize("driver", [case(PSYCOPG), case(MYSQL)])
-async def test_idle_timeout_applies_only_to_the_transactions_of_a_run(shop, driver):
+async def test_default_idle_timeout_applies_only_to_the_transactions_of_a_run(shop, driver):
     query = "SELECT @@idle_transaction_timeout" if driver == MYSQL else "SHOW idle_in_transaction_session_timeout"
     engine = sa.create_engine(shop.url, poolclass=sa.StaticPool)
     stop, loop, seen = asyncio.Event(), asyncio.get_running_loop(), []
@@ -637,12 +637,12 @@ async def test_idle_timeout_applies_only_to_the_transactions_of_a_run(shop, driv
         loop.call_soon_threadsafe(stop.set)
 
     await shop.publish([0])
-    database = Database(engine, idle_timeout="1h")
+    database = Database(engine)
     await database.run(shop.mq, read_setting, shop.name, group=shop.name, start="earliest", stop=stop)
     with engine.connect() as connection:
         seen.append(str(connection.exec_driver_sql(query).scalar_one()))
     engine.dispose()
-    assert seen == ["3600" if driver == MYSQL else "1h", "0"]
+    assert seen == ["300" if driver == MYSQL else "5min", "0"]
 
 
 @pytest.mark.parametrize(("timeout", "text"), [("1m", "not sqlite"), (0, "more than 0"), ("30d", "at most 24 days")])

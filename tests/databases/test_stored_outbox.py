@@ -121,6 +121,9 @@ def test_order_during_an_outage_is_sent_by_a_relay_process(shop, down, servers):
     assert (process.returncode, shown.returncode, status["unsent"], status["refused"]) == (0, 1, 1, 1)
     assert status["oldest_age_s"] > 0
     assert "missing" in status["errors"]["2"]
+    subprocess.run([*command, "confirm"], env=environment, check=True)
+    with engine.connect() as connection:
+        assert connection.scalar(sa.select(sa.func.max(TABLE.c.token)).where(TABLE.c.id < 0)) == 1
 
 
 @pytest.mark.parametrize("driver", ["sqlite+aiosqlite"])

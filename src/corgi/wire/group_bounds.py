@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 NAME_CHARS_MAX = 249
+# The metadata of a cursor that only follows an offset in a database. Like all notes, another consumer drops it.
+DATABASE_NOTE = "corgi-notes:database"
 METADATA_CHARS_MAX = 4096
 TOPICS_MAX = 10_000  # per member
 UNITS_MAX = 100_000  # per member or request

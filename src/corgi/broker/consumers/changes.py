@@ -38,6 +38,7 @@ from corgi.state.cursors import NO_RESET, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
 from corgi.state.settled_sets import SESSION_PROBE
 from corgi.state.settlement_records import SettledKey, encode_settlement
+from corgi.wire.group_bounds import DATABASE_NOTE
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
 
@@ -172,6 +173,7 @@ class GroupChanges:
         self._check_own([(numbers[one[:2]], SettledKey(name, *one[:2])) for one in sets])
         self._check_not_frozen([topic for topic, _ in numbers])
         _check_unlocked(partitions.all())
+        _check_not_in_database(name, partitions.all())
         _check_in_range(cursors, partitions.all())
         timeout_ms = round(timeout_s * 1000)
         return StoredReset(name, reset_number, token, timeout_ms, max(group.slices, 1), tuple(cursors), tuple(sets))
@@ -258,6 +260,16 @@ def check_no_workers(host: ServiceHost, name: str, sets: Mapping[GroupId, Sequen
 def _check_unlocked(partitions: Iterable[PartitionCursors]) -> None:
     if any(one.locked for one in partitions):
         raise CorgiError("transaction-in-progress", "an open transaction has locked an offset of the consumer group")
+
+
+def _check_not_in_database(name: str, partitions: Iterable[PartitionCursors]) -> None:
+    """Refuse a reset that the consumers would ignore. The message has the remedy, because hints are not sent."""
+    if any(cursor.metadata == DATABASE_NOTE for one in partitions for cursor in one.cursors.values()):
+        raise CorgiError(
+            "invalid-argument",
+            f"the consumer group {name!r} keeps its offsets in a database, so a reset would have no effect; "
+            "stop its consumers, and call Database.set_offset",
+        )
 
 
 def _check_in_range(positions: Iterable[Position], partitions: Iterable[PartitionCursors]) -> None:

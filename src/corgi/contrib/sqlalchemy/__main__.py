@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from corgi import CorgiError
 from corgi.contrib.sqlalchemy.stored_outbox import StoredOutbox
-from corgi.contrib.sqlalchemy.stored_table import stored_outbox_table
+from corgi.contrib.sqlalchemy.stored_table import StoredTable, stored_outbox_table
 from corgi.contrib.stored_outbox.rows import TABLE
 from corgi.contrib.stored_outbox.threaded import wait_for_signal
 
@@ -33,13 +33,15 @@ def main() -> int:
     options = parser.parse_args()
     logging.basicConfig()
     table = stored_outbox_table(sa.MetaData(schema=options.schema), options.table)
-    outbox = StoredOutbox(sa.create_engine(options.database), table, producer=options.producer)
+    engine = sa.create_engine(options.database)
+    if options.action == "confirm":
+        with engine.connect() as connection, StoredTable(engine, table, options.producer).begin(connection) as rows:
+            rows.confirm()
+        return 0
+    outbox = StoredOutbox(engine, table, producer=options.producer)
     if options.action == "relay":
         with outbox:
             wait_for_signal()
-        return 0
-    if options.action == "confirm":
-        outbox._confirm()
         return 0
     status = outbox.status()
     sys.stdout.write(f"{msgspec.json.encode(status).decode()}\n")

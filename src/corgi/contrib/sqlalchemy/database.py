@@ -32,7 +32,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from corgi import RETRY_FOR_A_DAY, Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between, handler_pool, retrieve_exception
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
-from corgi.contrib.sqlalchemy.idle_timeout import idle_seconds
+from corgi.contrib.sqlalchemy.idle_timeout import IDLE_TIMEOUT, idle_seconds
 from corgi.contrib.sqlalchemy.lock_waits import LockWaits, ProbeSchedule, observe
 from corgi.contrib.sqlalchemy.offset_histories import LetterHistories, OffsetHistories
 from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_statement_timeout, is_transient
@@ -85,7 +85,9 @@ class Database:
         concurrency: The number of transactions that run at once, each for a different partition. 0 means 4, or 1
             for SQLite, which has a single writer.
         idle_timeout: After how long without a statement the database ends a transaction of `run`, so that a frozen
-            consumer cannot block its partition. It must exceed the handler's longest pause. Not for SQLite.
+            consumer cannot block its partition. It must exceed the handler's longest pause. The default is five
+            minutes, and None keeps the database's own setting.
+            SQLite has no such limit.
 
     Raises:
         CorgiError: `invalid-argument`.
@@ -97,7 +99,7 @@ class Database:
         *,
         table: str = "corgi_checkpoints",
         concurrency: int = 0,
-        idle_timeout: Duration | None = None,
+        idle_timeout: Duration | None = IDLE_TIMEOUT,
     ) -> None:
         if not isinstance(engine, sa.Engine):
             raise CorgiError(

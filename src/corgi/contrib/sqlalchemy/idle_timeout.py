@@ -12,18 +12,21 @@ from corgi import CorgiError
 from corgi.contrib.outbox.identity import MYSQL
 from corgi.integration import Duration, seconds
 
+IDLE_TIMEOUT = "5m"
 IDLE_TIMEOUT_S_MAX = 24 * 86_400  # PostgreSQL stores milliseconds in 32 bits
 _MARIADB_VARIABLES = ("idle_transaction_timeout", "idle_write_transaction_timeout")  # the second overrides the first
 
 
 def idle_seconds(timeout: Duration | None, dialect: sa.Dialect) -> float | None:
-    """Validate the option `idle_timeout`, and return it in seconds."""
+    """Validate the option `idle_timeout`, and return it in seconds. Some databases cannot apply even the default."""
     if timeout is None:
         return None
     timeout_s = seconds(timeout, "idle_timeout")
     if timeout_s > IDLE_TIMEOUT_S_MAX:
         raise CorgiError("invalid-argument", f"idle_timeout must be at most 24 days, not {timeout!r}")
     if dialect.name not in ("postgresql", *MYSQL):
+        if timeout == IDLE_TIMEOUT:
+            return None
         text = f"idle_timeout needs PostgreSQL, MariaDB or MySQL, not {dialect.name}"
         raise CorgiError("invalid-argument", text, hint="remove the option")
     return timeout_s

@@ -138,10 +138,6 @@ class StoredOutbox:
         with self._begin() as statements:
             return statements.status()
 
-    def _confirm(self) -> None:
-        with self._begin() as statements:
-            statements.confirm()
-
     def _add(self, transaction: sa.Connection | Session | scoped_session[Any], columns: Mapping[str, Any]) -> None:
         check_transaction(transaction)
         self._table.add(flushed_connection(transaction), columns)

@@ -57,6 +57,7 @@ from corgi.client.core.subscriber import Start
 from corgi.client.trace.context import follow_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.wire.group_bounds import DATABASE_NOTE
 from corgi.wire.group_messages import Cursors, CursorsReply
 
 logger = logging.getLogger("corgi.client")
@@ -456,6 +457,7 @@ class DatabaseSource:
 
     async def _find_offset(self, unit: AssignedUnit) -> int:
         """Claim a newly assigned partition and return its start offset."""
+        unit.metadata = DATABASE_NOTE  # so that the cluster refuses a reset
         try:
             offset = await self._until_answered(unit, lambda: self._claim(unit))
             await self._until_answered(unit, lambda: self._letters_of(unit).write_lost(offset))

@@ -94,7 +94,8 @@ class StoredOutbox:
         """Read the backlog, with the calling thread's connection."""
         return self._statements().status()
 
-    def _confirm(self) -> None:
+    def confirm(self) -> None:
+        """Let relays send the rows about which the journal no longer knows."""
         with closing(connections[self._alias]), self._begin() as statements:
             statements.confirm()
 

@@ -35,7 +35,7 @@ class Command(BaseCommand):  # type: ignore[misc]
                 wait_for_signal()
             return
         if options["action"] == "confirm":
-            outbox._confirm()
+            outbox.confirm()
             return
         self.stdout.write(msgspec.json.encode(status).decode())
         if status.refused:
