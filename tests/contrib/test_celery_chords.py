@@ -129,7 +129,7 @@ def test_a_chord_that_another_process_ends_leaves_memory(
 
 def test_ending_a_chord_keeps_the_records_of_its_next_use(servers: str, prefix: str) -> None:
     with corgi.connect_sync(servers) as mq:
-        mq.topics.create(prefix, queues=True)
+        mq.topics.create(prefix, queues=True, cleanup="settled", cleanup_groups=[jobs.GROUP])
         offsets = [mq.publish(prefix, b"", key="chord").offset for _ in range(3)]
         assert mq.queues.purge(prefix, "chord", group=jobs.GROUP, until=offsets[1]) == 2
         assert [message.offset for message in mq.queues.peek(prefix, "chord", group=jobs.GROUP)] == offsets[2:]

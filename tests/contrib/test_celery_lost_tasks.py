@@ -28,8 +28,8 @@ SESSION_S = 3
 class Shop:
     """An application whose tasks record their starts, and run until `release` is called."""
 
-    def __init__(self, app: Celery, mq: Any, folder: Path) -> None:
-        self.app, self.mq, self._folder = app, mq, folder
+    def __init__(self, app: Celery, node: Node, mq: Any, folder: Path) -> None:
+        self.app, self.node, self.mq, self._folder = app, node, mq, folder
         (folder / "hold").touch()
         (folder / "starts").touch()
 
@@ -62,7 +62,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
     try:
         app = celery_tasks.create(f"corgi://{node.servers}", session_s=SESSION_S)
         with app, corgi.connect_sync(node.servers) as mq:
-            yield Shop(app, mq, tmp_path)
+            yield Shop(app, node, mq, tmp_path)
         jobs.close_clients()
     finally:
         node.close()
@@ -111,6 +111,21 @@ def test_late_success_replaces_the_failure_and_the_letter(shop: Shop, task: str)
             eventually_sync(lambda: not shop.letters())
     state = shop.app.backend.get_task_meta(result.id, cache=False)["status"]
     assert (state, shop.starts()) == ("SUCCESS" if task == "note" else "PENDING", ["slow"])
+
+
+def test_restart_of_the_cluster_loses_no_running_task(shop: Shop) -> None:
+    shop.app.conf.broker_transport_options["session_timeout"] = celery_tasks.LONG_S
+    running = shop.task("running").delay()
+    with worker(shop.app, "threads", 2):
+        shop.await_acknowledgement()
+        with shop.node.down():
+            pass
+        assert shop.app.tasks["add"].apply_async((1, 2), retry_policy={"max_retries": 100}).get(PATIENCE_S) == 3
+        assert running.state == "PENDING"
+        shop.release()
+        assert running.get(PATIENCE_S) == "running"
+        shop.await_no_marks()
+    assert shop.letters() == []
 
 
 def test_task_that_a_cold_shutdown_cancels_is_dead_lettered(shop: Shop) -> None:

@@ -89,6 +89,13 @@ def test_celery_task_without_a_queue_is_refused(node: Node) -> None:
         app.tasks["echo"].apply_async([1], exchange=Exchange("shop", "topic"), routing_key="nowhere")
 
 
+def test_queue_of_an_operator_is_purged_before_its_first_worker(node: Node) -> None:
+    jobs.client_for(node.servers).call(lambda mq: mq.topics.create("celery.celery", queues=True, keyless=True))
+    with celery_tasks.create(f"corgi://{node.servers}") as app:
+        app.send_task("unwanted")
+        assert app.control.purge() == 1
+
+
 @pytest.mark.parametrize("outage", ["stalled", "down"])
 def test_ping_gives_up_in_an_outage(node: Node, outage: str) -> None:
     with celery_tasks.create(f"corgi://{node.servers}") as app:

@@ -38,6 +38,7 @@ from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions, chosen_attempts
 from corgi.contrib.jobs.oversized import is_too_large, short_error
+from corgi.contrib.jobs.topics import purge_tasks
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
     BlockingSource,
@@ -192,7 +193,7 @@ class CorgiBroker(Broker):
         topic = self._topic(queue_name)
         _call(
             self._client,
-            lambda mq: creating(lambda: mq.queues.purge_all(topic, group=GROUP), lambda: ensure_task_queue(mq, topic)),
+            lambda mq: creating(lambda: purge_tasks(mq, topic), lambda: ensure_task_queue(mq, topic)),
         )
 
     def flush_all(self) -> None:

@@ -50,6 +50,7 @@ from corgi.contrib.jobs import lifecycle
 from corgi.contrib.jobs.delays import is_delayed, publish_delayed
 from corgi.contrib.jobs.process_client import was_stored
 from corgi.contrib.jobs.starts import Starts
+from corgi.contrib.jobs.topics import purge_tasks
 from corgi.contrib.jobs.workers import is_ended_task
 from corgi.integration import Header
 
@@ -158,7 +159,7 @@ class Broker:
     async def purge(self, mq: Corgi, queue: str) -> int:
         """Discard the waiting and delayed messages of a queue, and return their number."""
         try:
-            return await mq.queues.purge_all(self.cluster.queue(queue), group=jobs.GROUP, delayed=True)
+            return await purge_tasks(mq, self.cluster.queue(queue))
         except CorgiError as error:
             if error.code != "unknown-topic":
                 raise

@@ -97,6 +97,17 @@ async def _ensure_ended_topic(mq: Corgi, name: str, **labels: str) -> TopicDescr
     )
 
 
+async def purge_tasks(mq: Corgi, topic: str) -> int:
+    """Discard a queue's waiting and delayed tasks, also before its first worker. Raises "unknown-topic"."""
+    try:
+        return await mq.queues.purge_all(topic, group=GROUP, delayed=True)
+    except CorgiError as error:
+        if error.code != "unknown-group":  # an operator has created the topic, without naming the workers
+            raise
+    await mq.groups.create(GROUP, topic)
+    return await mq.queues.purge_all(topic, group=GROUP, delayed=True)
+
+
 async def creating(use: Callable[[], Awaitable[T]], create: Callable[[], Awaitable[object]]) -> T:
     """Call `use`. If its topic does not exist, call `create` and try once more."""
     try:
