@@ -40,6 +40,7 @@ T = TypeVar("T")
 
 LABEL = "label."  # the prefix of free-form settings, which every release stores and copies
 CREATE_TIME = "CreateTime"
+_TASKS_GROUP = "workers"  # of the kind "tasks"
 APPEND_TIME = "LogAppendTime"
 LOCAL_RETENTION = ("local_retention_ms", "local_retention_bytes")  # either one turns object storage on
 KAFKA_LOCAL_RETENTION = ("local.retention.ms", "local.retention.bytes")  # they apply only with KAFKA_REMOTE
@@ -327,11 +328,21 @@ class ParsedSettings:
         return self.cleanup_groups if self.cleanup == "settled" else ()
 
     @property
+    def named_groups(self) -> tuple[str, ...]:
+        """The consumer groups that the topic names: those of its cleanup, which include that of its results."""
+        return self.settling_groups or tuple(filter(None, [self.results_group]))
+
+    @property
+    def awaits_all_workers(self) -> bool:
+        """Whether cleanup also waits for undeclared groups of workers, as it does with the settings of "tasks"."""
+        return self.results_group == _TASKS_GROUP and self.settling_groups == (_TASKS_GROUP,)
+
+    @property
     def protected_groups(self) -> tuple[str, ...]:
         """The consumer groups that get the dead letters of expired messages although they have not started."""
         if not (self.queue_dead_letters and self.queue_dead_letters_before_start):
             return ()
-        return self.settling_groups or tuple(filter(None, [self.results_group]))  # the former include the latter
+        return self.named_groups
 
     @property
     def retention(self) -> tuple[int, int]:

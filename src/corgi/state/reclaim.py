@@ -1,5 +1,8 @@
 """Replicated rules for ``cleanup=settled``: deleting the messages that every declared consumer group has settled.
 
+In a topic of the kind "tasks", every consumer group that has started counts as declared. Leaders plan with those groups
+at any feature level, and from ``levels.AWAITED_WORKERS`` on the commands are checked against them too.
+
 There are two commands. TRIM_SETTLED moves the log start over a settled prefix. RECLAIM works above the first unsettled
 message: it drops a batch, replaces it with a copy that lacks the settled records, or moves it unchanged out of a large
 Paxos value. Offsets never change.
@@ -94,7 +97,7 @@ def piece_of(settled: Settled, number: int) -> int:
     return bits | (1 << below_floor) - 1 if below_floor > 0 else bits
 
 
-def declared_sets(state: GroupState, log: PartitionLog) -> list[Settled]:
+def declared_sets(state: GroupState, log: PartitionLog, *, with_started: bool = True) -> list[Settled]:
     """Return the settled sets of a partition's declared groups.
 
     The list is empty if nothing may be deleted: the topic has another cleanup policy, a declared group has not
@@ -104,7 +107,17 @@ def declared_sets(state: GroupState, log: PartitionLog) -> list[Settled]:
         return []
     sets = state.settled.by_partition.get((log.topic, log.partition), {})
     names = awaited_groups(log)
-    return [sets[name] for name in names] if all(name in sets for name in names) else []
+    if not all(name in sets for name in names):
+        return []
+    if with_started and log.settings.awaits_all_workers:
+        return [one for name, one in sets.items() if is_awaited(log, name, one)]
+    return [sets[name] for name in names]
+
+
+def is_awaited(log: PartitionLog, group: str, settled: Settled) -> bool:
+    """Return whether a consumer group is meant to get every message. Cleanup passes over the others."""
+    declared = log.settings.settling_groups
+    return not declared or group in declared or (log.settings.awaits_all_workers and not settled.unstarted)
 
 
 def decided_end(log: PartitionLog) -> Offset:
@@ -112,9 +125,9 @@ def decided_end(log: PartitionLog) -> Offset:
     return log.end if log.transactions is None else log.transactions.stable_end(log.end)
 
 
-def settled_start(state: GroupState, log: PartitionLog) -> Offset:
+def settled_start(state: GroupState, log: PartitionLog, *, with_started: bool = True) -> Offset:
     """Return the highest log start that deletes only messages settled by all declared groups."""
-    sets = declared_sets(state, log)
+    sets = declared_sets(state, log, with_started=with_started)
     if not sets:
         return log.start
     return max(log.start, min(decided_end(log), *(one.floor for one in sets)))
@@ -128,9 +141,12 @@ def apply_trim_settled(state: GroupState, body: Buffer) -> Verdict:
     if wanted is None:
         return _MALFORMED
     state.work += len(wanted.starts)
+    with_started = state.level >= levels.AWAITED_WORKERS
     for topic, partition, offset in wanted.starts:
         log = state.partitions.get((TopicId(topic), partition))
-        if log is not None and (start := min(Offset(offset), settled_start(state, log))) > log.start:
+        if log is None:
+            continue
+        if (start := min(Offset(offset), settled_start(state, log, with_started=with_started))) > log.start:
             state.moved(log)
             first = log.start
             state.dropped.extend(log.trim(start))
@@ -204,7 +220,7 @@ def _check(state: GroupState, log: PartitionLog, value: Buffer, changes: list[tu
     """Check that each change replaces a stored batch and removes only settled offsets."""
     if log.topic != CHECKPOINTS and not log.settings.settling_groups:
         return errors.UNSETTLED, "the topic no longer has cleanup=settled"
-    sets = declared_sets(state, log)
+    sets = declared_sets(state, log, with_started=state.level >= levels.AWAITED_WORKERS)
     settled = SettledByAll(sets) if sets else None
     last = -1
     for change, removed in changes:

@@ -488,6 +488,15 @@ class HeldJobs(msgspec.Struct, frozen=True, array_like=True, gc=False):
     count: int
 
 
+class LaggingGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A consumer group of queue workers in one partition, which keeps ``held`` finished jobs stored, or is idle."""
+
+    topic: str
+    group: str
+    unsettled: int
+    held: int
+
+
 class MisplacedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The batches of one Kafka client that a topic with queues has recently refused for keys in the wrong partition."""
 
@@ -534,6 +543,7 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     transaction_names: dict[int, str] = {}  # of the oldest unfinished transactions, by producer ID
     misplaced_keys: tuple[MisplacedKeys, ...] = ()
     limits: tuple[LimitUse, ...] = ()  # those that are nearly reached, in the Paxos groups that this node leads
+    lagging_groups: tuple[LaggingGroup, ...] = ()  # likewise
 
 
 class RaiseLevel(WireRequest, frozen=True, array_like=True, gc=False):

@@ -11,6 +11,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.groups.values import Values
 from corgi.broker.node.disk_usage import disk_usage
 from corgi.broker.node.internal_errors import LISTED_MAX, set_aside
+from corgi.broker.node.lagging_groups import lagging_groups
 from corgi.broker.node.limit_table import nearly_reached
 from corgi.broker.node.parts import ElectionParts, MembershipParts, RecoveryParts, StorageParts
 from corgi.broker.node.services import Services
@@ -98,6 +99,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         transaction_names=node.services.transactions.oldest_names(),
         misplaced_keys=node.services.misplaced_keys.recent(),
         limits=nearly_reached(node.services),
+        lagging_groups=lagging_groups(node.groups, node.meta, node.wall_ms()),
     )
 
 

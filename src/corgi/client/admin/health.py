@@ -24,7 +24,7 @@ from corgi.client.admin.limit_findings import limit_warnings
 from corgi.client.admin.memory_findings import memory_problems, memory_report, memory_warnings
 from corgi.client.admin.object_findings import object_problems, object_report, object_warnings
 from corgi.client.admin.progress_findings import nodes_out_of_files, progress_problems, progress_warnings
-from corgi.client.admin.topic_findings import held_job_warnings, topic_warnings
+from corgi.client.admin.topic_findings import held_job_warnings, lagging_group_warnings, topic_warnings
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -115,6 +115,7 @@ def survey(
     warnings += map(Finding._make, progress_warnings(replies))
     warnings += map(Finding._make, topic_warnings(replies) + held_job_warnings(replies) + disk_warnings(replies))
     warnings += map(Finding._make, misplaced_key_warnings(replies) + limit_warnings(replies))
+    warnings += map(Finding._make, lagging_group_warnings(replies))
     problems += map(Finding._make, internal_error_problems(replies))
     warnings += map(Finding._make, internal_error_warnings(replies))
     return {

@@ -1,11 +1,14 @@
-"""The findings about topics that are full or nearly full, or whose jobs are held back. Findings are (code, text)."""
+"""The findings about full topics, jobs that are held back, and lagging consumer groups. Findings are (code, text)."""
 
 from __future__ import annotations
 
+import shlex
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from corgi.base.formatting import format_bytes, format_duration, plural
+from corgi.base.limits import IDLE_WORKERS_MS
 
 if TYPE_CHECKING:
     from corgi.wire.messages import HeldJobs, StatusReply, TopicSize
@@ -40,4 +43,22 @@ def held_job_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
         jobs = plural(sum([held.count for held in partitions]), "job")
         text = f"the transaction {name} has been open for {age}, and holds back {jobs} of the topic {topic}"
         findings.append(("jobs-held-back", f"{text} until it ends or times out"))
+    return findings
+
+
+def lagging_group_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
+    """Report each consumer group of queue workers that holds space or is idle, once for each topic."""
+    unsettled, held = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+    for one in [one for reply in replies for one in reply.lagging_groups]:
+        unsettled[one.topic, one.group] += one.unsettled
+        held[one.topic, one.group] += one.held
+    findings = []
+    for (topic, group), count in sorted(unsettled.items()):
+        remedy = f"run its workers or, if no topic needs it any longer, run: corgi group delete {shlex.quote(group)}"
+        if held[topic, group]:
+            code, text = "group-holds-space", f"keeps {plural(held[topic, group], 'finished job')} of {topic} on disk"
+        else:
+            age = format_duration(IDLE_WORKERS_MS / 1000)
+            code, text = "group-idle", f"has no workers, and {plural(count, 'job')} in {topic}, some older than {age}"
+        findings.append((code, f"the consumer group {group!r} {text}: {remedy}"))
     return findings

@@ -33,7 +33,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.reclaim import decided_end
+from corgi.state.reclaim import decided_end, is_awaited
 from corgi.state.settled import Settled
 from corgi.state.settlement_records import SettledKey
 
@@ -110,7 +110,8 @@ class Limits(Service):
             return start
         sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
         if log.settings.queue_dead_letters:
-            owed = [name for name in sets if _is_owed(log, name) and not reads_by_offset(group.machine, log, name)]
+            awaited = [name for name, settled in sets.items() if is_awaited(log, name, settled)]
+            owed = [name for name in awaited if not reads_by_offset(group.machine, log, name)]
             first = min([sets[name].next_open(log.start) for name in owed], default=start)
             if awaited_groups(group.machine, log):
                 first = log.start
@@ -200,7 +201,7 @@ class Limits(Service):
             if checks.busy:
                 continue
             if not checks.letters:
-                overdue = self._overdue.get(log, young) if _is_owed(log, name) else young
+                overdue = self._overdue.get(log, young) if is_awaited(log, name, work.dispatch.settled) else young
                 self._expire_before(work, max(young, overdue))
             decided = _expirable_end(work)
             if checks.letters:
@@ -358,9 +359,3 @@ class Limits(Service):
 def _expirable_end(work: GroupConsumers) -> Offset:
     """Jobs cannot expire while their transaction is open, or before the consumer group's filter has seen them."""
     return min(decided_end(work.part.log), work.examined_end())
-
-
-def _is_owed(log: PartitionLog, group: str) -> bool:
-    """Return whether a group is meant to receive every message. With cleanup="settled", only declared groups are."""
-    declared = log.settings.settling_groups
-    return not declared or group in declared

@@ -22,6 +22,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.state.outcomes import Outcome
+from corgi.state.reclaim import is_awaited
 from corgi.state.retry_table import is_member
 from corgi.state.settled import RANGES_MAX
 from corgi.state.settled_sets import Overtaken
@@ -64,8 +65,7 @@ class OvertakenGroups(Service):
         if is_primary_group_in(group, log, key.group):
             return  # the primary accounts for its unsettled messages
         count = settled.count_open(first, end)
-        declared = topic.settings.settling_groups
-        if not declared or key.group in declared:
+        if is_awaited(log, key.group, settled):
             self._host.count("queue_messages_lost_to_retention", count)
             self._warn(group, key, f"{count} messages of {topic.name}/{key.partition} before offset {end}")
         ranges: Ranges = ((settled.next_open(first), end),)
