@@ -47,21 +47,35 @@ async def test_unknown_kind_is_refused(mq, kind):
 
 
 @pytest.mark.parametrize(
-    ("existing", "wanted", "warning"),
+    ("existing", "wanted", "difference"),
     [
         ({}, {"kind": "events"}, "queues=False instead of True"),
         ({"kind": "events"}, {}, "queues=True instead of False"),
         ({"kind": "events"}, {"kind": "jobs"}, "priorities=1 instead of 10"),
-        ({}, {"kind": "table"}, "without compaction"),
         ({}, {"durability": "memory"}, "durability=fsync instead of memory"),
         ({}, {"colocate_with": "other"}, "no colocation with 'other'"),
+        ({"kind": "jobs"}, {"kind": "tasks"}, "without results"),
+    ],
+)
+@pytest.mark.virtual_cluster(memory_groups=1)
+async def test_existing_topic_is_refused_if_it_differs_permanently(mq, existing, wanted, difference):
+    await mq.topics.create("other")
+    await mq.topics.create("t", **existing)
+    with pytest.raises(corgi.CorgiError, match=difference) as refusal:
+        await mq.topics.create("t", exist_ok=True, **wanted)
+    assert (refusal.value.code, refusal.value.in_doubt) == ("topic-exists", False)
+
+
+@pytest.mark.parametrize(
+    ("existing", "wanted", "warning"),
+    [
+        ({}, {"kind": "table"}, "without compaction"),
         ({"colocate_with": "other"}, {"colocate_with": "other"}, ""),
         ({"queues": True, "priorities": 3}, {"queues": True}, ""),
         ({}, {"retention_ms": 1000, "partitions": 2}, ""),
     ],
 )
-@pytest.mark.virtual_cluster(memory_groups=1)
-async def test_existing_topic_is_reported_if_it_differs_permanently(mq, caplog, existing, wanted, warning):
+async def test_existing_topic_is_returned_otherwise(mq, caplog, existing, wanted, warning):
     await mq.topics.create("other")
     before = await mq.topics.create("t", **existing)
     assert (await mq.topics.create("t", exist_ok=True, **wanted)).config == before.config

@@ -109,7 +109,7 @@ class Topics:
             partitions: The number of partitions.
             colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
                 group.
-            exist_ok: If the topic exists, return it as it is. A warning is logged if it differs in a setting that
+            exist_ok: If the topic exists, return it as it is. It is still refused if it differs in a setting that
                 cannot be changed.
             results: With queues, keep the results of submitted jobs for this long. This also creates the topics
                 `NAME.results` and `NAME.batches`. The setting `results_group` names the consumer group that gives the
@@ -148,9 +148,6 @@ class Topics:
         message = replace(message, config=result_topics.with_results(name, message.config))
         await read_before_write(self._shell, self._check_companions(message), message.timeout_ms / 1000)
         topic = await self._create(message, exist_ok=exist_ok)
-        if not topic.config.get("results_group"):
-            hint = "results can only be enabled when a topic is created"
-            raise CorgiError("topic-exists", f"the topic {name!r} already exists without results", hint=hint)
         for companion, config in result_topics.companions(name, topic.config, keep_ms).items():
             request = CreateTopic(companion, len(topic.partitions), config, name, timeout_ms=message.timeout_ms)
             present = await self._create(request, exist_ok=True)
@@ -193,17 +190,18 @@ class Topics:
             return await self._existing(message)
 
     async def _existing(self, wanted: CreateTopic) -> TopicDescription:
-        """Describe a topic that could not be created, and warn if it can never become the wanted one."""
+        """Describe a topic that could not be created, and raise if it cannot become the wanted one."""
         topic = await self.describe(wanted.name)
+        if wanted.config.get("results_group") and not topic.config.get("results_group"):
+            hint = "results can only be enabled when a topic is created"
+            raise _refusal(f"the topic {topic.name!r} already exists without results", hint)
         differences = fixed_differences(wanted.config, topic.config)
         if wanted.colocate_with and await self._are_apart(wanted.name, wanted.colocate_with):
             differences.append(f"no colocation with {wanted.colocate_with!r}")
         if differences:
-            logger.warning(
-                "the topic %r already exists with %s; that cannot be changed, so delete it or use another name",
-                topic.name, ", ".join(differences),
-            )  # fmt: skip
-        elif ParsedSettings.of(wanted.config).compacted and not ParsedSettings.of(topic.config).compacted:
+            text = f"the topic {topic.name!r} already exists with {', '.join(differences)}"
+            raise _refusal(text, "that cannot be changed, so delete it or use another name")
+        if ParsedSettings.of(wanted.config).compacted and not ParsedSettings.of(topic.config).compacted:
             logger.warning('the topic %r already exists without compaction; alter it to cleanup="compact"', topic.name)
         return topic
 
@@ -716,3 +714,9 @@ def _description(
         ]
     )
     return TopicDescription(info.name, info.topic, partitions, info.config)
+
+
+def _refusal(text: str, hint: str) -> CorgiError:
+    """Return the error for an existing topic that differs, which no attempt of this call can have created."""
+    rule_out_effect()
+    return CorgiError("topic-exists", text, hint=hint)

@@ -144,7 +144,10 @@ class DeadLetterWriter:
             )
         except CorgiError as error:
             # A topic without the label can exist for one node, and be hidden by the next one.
-            if error.code != "permission-denied" or not label or not await self._add_label(topic, label):
+            if error.code == "topic-exists":  # an operator has created it with other settings
+                if label:
+                    await self._add_label(topic, label)
+            elif error.code != "permission-denied" or not label or not await self._add_label(topic, label):
                 raise
         else:
             if not label.items() <= found.config.items():
