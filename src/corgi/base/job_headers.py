@@ -8,15 +8,14 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Protocol
 from zlib import crc32
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header
 
 if TYPE_CHECKING:  # the command line loads this module for its help, and the settings are slow to import
-    from corgi.base.compiled_codec import DecodedRecord
     from corgi.base.topic_settings import ParsedSettings
 
 PRIORITY = "corgi-priority"
@@ -42,12 +41,27 @@ def expiry_of(headers: Iterable[Header]) -> int | None:
     return _last_number(headers, EXPIRES_AT)
 
 
-def retry_check(topic: str, value: bytes | None, timestamp: int) -> Header:
-    """Return the header that ties ``RETRY_FOR`` to one message, because dead letters and older SDKs pass headers on."""
-    return RETRY_CHECK, b"%d@%d" % (crc32(value or b"", crc32(topic.encode())), timestamp)
+class Stored(Protocol):
+    """A decoded record or a message."""
+
+    @property
+    def timestamp(self) -> int: ...
+    @property
+    def value(self) -> bytes | None: ...
+    @property
+    def headers(self) -> Sequence[Header]: ...
 
 
-def retried_for(topic: str | None, record: DecodedRecord, *, at_any_time: bool = False) -> str | None:
+def retry_check(topic: str, value: bytes | None, timestamp: int | None) -> Header:
+    """Return the header that ties ``RETRY_FOR`` to one message, because dead letters and older SDKs pass headers on.
+
+    A copy for a topic that replaces timestamps has none in its check.
+    """
+    time = b"" if timestamp is None else b"%d" % timestamp
+    return RETRY_CHECK, b"%d@%b" % (crc32(value or b"", crc32(topic.encode())), time)
+
+
+def retried_for(topic: str | None, record: Stored, *, at_any_time: bool = False) -> str | None:
     """Return the consumer group for which a retry made this record, if any. Without a topic, any check is accepted.
 
     Only the timestamp tells a copy from a new message with its content, and a topic may replace timestamps. A caller
@@ -56,7 +70,7 @@ def retried_for(topic: str | None, record: DecodedRecord, *, at_any_time: bool =
     if not record.headers or record.headers[-1][0] != RETRY_CHECK:
         return None
     checksum, _, time = (record.headers[-1][1] or b"").partition(b"@")
-    check = RETRY_CHECK, b"%b@%b" % (checksum, b"%d" % record.timestamp if at_any_time else time)
+    check = RETRY_CHECK, b"%b@%b" % (checksum, b"%d" % record.timestamp if at_any_time or not time else time)
     if topic and check != retry_check(topic, record.value, record.timestamp):
         return None
     return (dict(record.headers).get(RETRY_FOR) or b"").decode(errors="replace")

@@ -15,7 +15,6 @@ from corgi.broker.queues.outcomes import reports
 from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
-from suites.known_issues import expect
 from waiting import PATIENCE_S
 
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
@@ -477,7 +476,6 @@ async def test_kafka_producer_can_pass_headers_on(options):
 
 
 @pytest.mark.long
-@pytest.mark.known_issue("retried-copy-reaches-other-readers")
 async def test_kafka_consumer_does_not_receive_the_copy_for_another_group():
     async with Broker(groups=1, kafka=True) as broker, corgi.connect(broker.servers) as mq:
         await mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, **SETTLED)
@@ -491,8 +489,7 @@ async def test_kafka_consumer_does_not_receive_the_copy_for_another_group():
             while records[-1].value != b"last":
                 records.append(await consumer.getone())
         assert sorted(one.value for one in await acknowledge_all(mq)) == [b"last", b"x"]
-    assert [one.value for one in records if "corgi-retry-for" not in dict(one.headers)] == [b"x", b"last"]  # the remedy
-    expect([one.value for one in records], [b"x", b"last"])
+    assert [one.value for one in records] == [b"x", b"last"]
 
 
 async def test_cleaned_job_is_not_ready_after_a_reset(virtual_cluster):

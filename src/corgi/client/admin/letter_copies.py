@@ -66,7 +66,8 @@ class LetterCopies:
             first_offset = original.header(job_results.FIRST_OFFSET) or letter.header(letters.OFFSET)
             headers.append((job_results.FIRST_OFFSET, first_offset))
         if self._is_retry and self._is_active:
-            headers += [(RETRY_FOR, self._group.encode()), retry_check(self._topic.name, original.value, now_ms)]
+            timestamp = None if self._topic.settings.uses_append_time else now_ms
+            headers += [(RETRY_FOR, self._group.encode()), retry_check(self._topic.name, original.value, timestamp)]
         elif self._filter is not None and not self._filter.matches(headers):
             return None
         return headers

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import retried_for
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, between, moment, partition_numbers, topic_name
 from corgi.client.consume.range_reader import cancel_fetch, read_range, start_fetch
@@ -91,6 +92,8 @@ async def replay_pieces(
                         for message in found
                         if message.timestamp >= first.time_ms and (last.time_ms < 0 or message.timestamp < last.time_ms)
                     ]
+                    if route.queues:  # a retry's copy is only for its consumer group
+                        fitting = [one for one in fitting if not one.headers or retried_for(name, one) is None]
                     if fitting:
                         yield fitting
             shell.core.routing.check_history(history)

@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import retried_for
 from corgi.base.records import read_batch
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.messages import Message
@@ -145,6 +146,8 @@ class Subscription(Generic[V]):
             await asyncio.sleep(0)
             self._yielded_at = self._shell.loop.time()
         messages = messages_of(self.topic, delivery)
+        if len(messages) == 1 and messages[0].headers and retried_for(self.topic, messages[0]) is not None:
+            return []  # a retry's copy, which is alone in its batch, is only for its consumer group
         if self._decode is None:
             return messages  # type: ignore[return-value] # without a codec V is bytes
         return [self._decode(message) for message in messages]

@@ -1,4 +1,4 @@
-"""Fetch (1), versions 4 to 16: a long poll that returns stored batches unchanged.
+"""Fetch (1), versions 4 to 16: a long poll that returns stored batches unchanged, except ``retried_copies``.
 
 A response has whole batches, starting with the one that contains the offset. Any replica serves its applied state. A
 client with an older leader epoch gets FENCED_LEADER_EPOCH, and finds the leader through Metadata or, from version 16
@@ -31,6 +31,7 @@ from corgi.kafka.fetch_codec import BY_ID, FINAL_EPOCH, FIRST_EPOCH, FLEXIBLE, N
 from corgi.kafka.fetch_sessions import Entry, FetchSession
 from corgi.kafka.hints import Hints
 from corgi.kafka.read_replicas import HERE, LEADERLESS, ROUTE_VALID_S
+from corgi.kafka.retried_copies import without_copies
 from corgi.state.index import PartitionLog
 from corgi.state.topics import Topic
 
@@ -228,6 +229,9 @@ class _Fetch:
             part = entry.part
             code = _code(part, answer, records, version)
             batches = [] if code else records
+            if batches and isinstance(part.log, PartitionLog) and part.log.settings.cleanup == "settled":
+                topic = self._context.node.meta.topics.by_id.get(part.log.topic)
+                batches = batches if topic is None else without_copies(topic.name, batches, answer.lengths)
             aborted = _aborted(part, answer) if committed and not code else None
             replica = part.replica if isinstance(part, _Refused) else NO_REPLICA
             size = sum(map(len, batches))

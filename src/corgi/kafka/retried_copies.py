@@ -1,0 +1,37 @@
+"""The copies with which dead letters are retried, which only the consumer group that failed may receive.
+
+Kafka's consumers have no dead letters, so a fetch gives them a batch without records in place of each copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from corgi.base.batch import parse_header
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.job_headers import RETRY_CHECK, retried_for
+from corgi.base.records import encode_placeholder, may_hold, read_batch
+
+_CHECK = RETRY_CHECK.encode()
+
+
+def without_copies(topic: str, buffers: Sequence[Buffer], lengths: Sequence[int]) -> list[Buffer]:
+    """Return the batches of one partition, which have these lengths, with placeholders for the copies."""
+    data, at = memoryview(b"".join(buffers)), 0
+    batches: list[Buffer] = []
+    for length in lengths:
+        batch = data[at : at + length]
+        batches.append(encode_placeholder(parse_header(batch)) if _is_copy(topic, batch) else batch)
+        at += length
+    return batches
+
+
+def _is_copy(topic: str, batch: memoryview) -> bool:
+    """A copy is alone in a batch without a producer."""
+    header = parse_header(batch)
+    if header.record_count == 1 and header.producer_id < 0 and may_hold(batch, _CHECK):
+        with suppress(CorgiError):  # the consumer reports a malformed batch
+            return retried_for(topic, read_batch(batch, checked=True)[0]) is not None
+    return False
