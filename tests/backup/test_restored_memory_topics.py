@@ -47,6 +47,7 @@ async def test_backup_has_the_schedules_and_pauses(tmp_path, nodes):
             await mq.topics.create("fast", kind="jobs", partitions=2, durability="memory")
             await mq.publish("fast", b"lost")
             await mq.schedules.put("often", "fast", b"tick", cron="* * * * * *")
+            await mq.groups.create("workers", "fast")
             await mq.queues.pause("fast", group="workers")
         assert "schedules" not in await command("backup", backup, "--cluster", cluster.native)
         await command("backup", "verify", backup)

@@ -50,6 +50,7 @@ queue list jobs --group workers
 queue top jobs --once
 queue show jobs d --group workers
 queue peek jobs d --group workers
+group create workers jobs
 queue pause jobs --group workers
 queue resume jobs --group workers
 queue configure jobs --group workers --concurrency 5

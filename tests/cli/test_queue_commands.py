@@ -22,6 +22,7 @@ def test_lists_mark_paused_keys(corgi: Shell) -> None:
     corgi("topic", "create", "mail", "--queues", "--partitions", "1")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
         mq.publish_many("mail", [("ada", b"1"), ("ada", b"2"), ("bob", b"3")])
+        mq.groups.create("g", "mail")
         mq.queues.pause("mail", group="g", key="ada")
     queues, jobs = ("queue", "list", "mail", "-g", "g"), ("job", "list", "mail", "-g", "g", "--state", "ready")
     assert [line.split()[-1] for line in corgi(*queues)[1].splitlines()[1:]] == ["paused", "ready"]
@@ -76,6 +77,7 @@ def test_retrying_jobs_are_listed_with_their_failures(corgi: Shell) -> None:
 def test_job_commands_take_a_task_id(corgi: Shell) -> None:
     corgi("topic", "create", "tasks", "--queues")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.groups.create("g", "tasks")
         mq.publish("tasks", b"body", key="ada", headers={"id": b"id-1", "task": b"mail"}, delay="1h")
     assert "mail[id-1]" in corgi("job", "list", "tasks", "-g", "g", "--task-id", "id-1")[1]
     corgi("job", "run-now", "id-1", "--topic", "tasks", "-g", "g")
@@ -88,6 +90,7 @@ def test_job_commands_take_a_task_id(corgi: Shell) -> None:
 def test_job_cancel_takes_all_tasks_of_a_name_and_warns(corgi: Shell) -> None:
     corgi("topic", "create", "tasks", "--queues")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.groups.create("g", "tasks")
         for delay in (None, "1h"):
             mq.publish("tasks", b"body", key="ada", headers={"id": b"id-1", "task": b"mail"}, delay=delay)
     command = ("job", "cancel", "tasks", "-g", "g", "--all")
@@ -133,6 +136,7 @@ def test_empty_results_are_explained(corgi: Shell) -> None:
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
         mq.publish("inbox", b"x", key="user-17")
         mq.publish("plain", b"x")
+        mq.groups.create("push", "inbox")
         mq.queues.purge("inbox", "user-17", group="push")
     for words, told in (
         (("queue", "peek", "inbox", "user-17", "--group", "push"), "push has settled all messages of user-17"),
@@ -184,6 +188,7 @@ def test_an_unknown_consumer_group_is_reported_with_the_closest_name(corgi: Shel
     corgi("topic", "create", "inbox", "--queues")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
         mq.publish_many("inbox", [("a", b"x"), ("b", b"x")])
+        mq.groups.create("billing", "inbox")
         mq.queues.purge("inbox", "a", group="billing")
     for words in (
         ("queue", "list", "inbox", "--group"),
@@ -196,6 +201,8 @@ def test_an_unknown_consumer_group_is_reported_with_the_closest_name(corgi: Shel
         assert "'biling' is unknown" in err
         assert "did you mean 'billing'?" in err
         assert "unknown" not in corgi(*words, "billing")[2]
+    code, _, err = corgi("queue", "pause", "inbox", "--group", "biling")
+    assert (code, "did you mean 'billing'?" in err) == (Exit.FAILURE, True)
     assert corgi.json("queue", "list", "inbox", "--group", "biling")["total"] == 2
     assert "did you mean 'billing'?" in corgi("group", "describe", "biling")[2]
     assert "did you mean 'billing'?" in corgi("dlq", "list", "inbox", "biling")[2]

@@ -359,6 +359,7 @@ async def test_open_transaction_ends_on_a_spent_reserve(virtual_cluster, commit)
 @pytest.mark.parametrize("key", [None, "key"])
 async def test_purge_works_on_a_spent_reserve(virtual_cluster, start, consume, key):
     mq = await connect(virtual_cluster)
+    await mq.groups.create(GROUP, "jobs")
     await mq.publish("jobs", b"later", key="key", delay="1h")
     if consume == "worker":
         start(mq.run(lambda _: asyncio.sleep(3600), "jobs", group=GROUP))
@@ -376,6 +377,7 @@ async def test_purge_works_on_a_spent_reserve(virtual_cluster, start, consume, k
 
 async def test_consumers_are_told_that_the_reserve_is_spent(virtual_cluster):
     mq = await connect(virtual_cluster)
+    await mq.groups.create(GROUP, "jobs")
     await spend_reserve(mq)
 
     calls = {

@@ -56,6 +56,7 @@ async def test_feed_returns_each_change_once(mq):
     assert await reader.read(fresh=True) == []
     timer = await mq.publish("jobs", b"later", delay="1h", dedup_id="a")
     await mq.schedules.put("tick", "jobs", b"tick", cron=NEVER)
+    await mq.groups.create("g", "jobs")
     await mq.queues.pause("jobs", group="g")
     kinds = {type(item) for item in await reader.read()}
     assert kinds >= {CopiedTimer, CopiedSchedule, DedupRows, GroupControls}
@@ -73,6 +74,7 @@ async def test_other_topics_of_the_paxos_group_are_left_out(mq):
     await reader.read(fresh=True)
     await mq.publish("other", b"secret", delay="1h", dedup_id="a")
     await mq.schedules.put("tick", "other", b"secret", cron=NEVER)
+    await mq.groups.create("g", "other")
     await mq.queues.pause("other", group="g")
     assert await reader.read() == []
     assert await reader.read(fresh=True) == []
@@ -185,6 +187,7 @@ async def test_cleanup_is_reported_after_the_settlements(mq):
 
 async def test_deleted_partition_has_no_end_and_no_deletions(mq):
     reader = await reader_of(mq)
+    await mq.groups.create("g", "jobs")
     await mq.queues.pause("jobs", group="g")
     await reader.read(fresh=True)
     await mq.topics.delete("jobs")

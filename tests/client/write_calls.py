@@ -84,6 +84,10 @@ async def journals(mq, name):
     return [value for value in await messages(mq, f"{name}.steps") if b"approval" in (value or b"")]
 
 
+async def group_names(mq, name):
+    return [group.name for group in await mq.groups.list()]
+
+
 async def controls(mq, name):
     return await mq.queues.controls(name, **G)
 
@@ -153,7 +157,13 @@ async def a_filter(mq, name):
     await mq.groups.set_filter(name, name, {"type": "a"})
 
 
+async def two_jobs(mq, name):
+    await a_queue_group(mq, name)
+    await two_messages(mq, name)
+
+
 async def a_task(mq, name):
+    await a_queue_group(mq, name)
     receipt = await mq.publish(name, b"old", key="a", headers={"task": "mail"})
     return f"{name}/{receipt.partition}@{receipt.offset}"
 
@@ -176,7 +186,12 @@ async def a_letter(mq, name):
     return leased.message
 
 
+async def a_queue_group(mq, name):
+    await mq.groups.create("g", name)
+
+
 async def a_paused_queue(mq, name):
+    await a_queue_group(mq, name)
     await mq.queues.pause(name, key="a", **G)
 
 
@@ -324,13 +339,14 @@ WRITES = {
     "Topics.free_dedup_id": Write(lambda mq, n, _: mq.topics.free_dedup_id(n, "id"), is_id_free, is_id_free),
     "Groups.reset": Write(lambda mq, n, _: mq.groups.reset(n, n, "latest", **T), offsets, a_group),
     "Groups.delete": Write(lambda mq, n, _: mq.groups.delete(n, **T), offsets, a_group),
+    "Groups.create": Write(lambda mq, n, _: mq.groups.create("g", n), group_names, topic=QUEUES),
     "Groups.set_filter": Write(lambda mq, n, _: mq.groups.set_filter(n, n, {"type": "a"}, **T), topic),
     "Groups.remove_filter": Write(lambda mq, n, _: mq.groups.remove_filter(n, n, **T), topic, a_filter),
-    "Queues.pause": Write(lambda mq, n, _: mq.queues.pause(n, **G), controls, topic=QUEUES),
+    "Queues.pause": Write(lambda mq, n, _: mq.queues.pause(n, **G), controls, a_queue_group, QUEUES),
     "Queues.resume": Write(lambda mq, n, _: mq.queues.resume(n, key="a", **G), controls, a_paused_queue, QUEUES),
     "Queues.configure": Write(lambda mq, n, _: mq.queues.configure(n, key_concurrency=2, **G), controls, topic=QUEUES),
-    "Queues.purge": Write(lambda mq, n, _: mq.queues.purge(n, "a", **G), jobs, two_messages, QUEUES),
-    "Queues.purge_all": Write(lambda mq, n, _: mq.queues.purge_all(n, delayed=False, **G), jobs, two_messages, QUEUES),
+    "Queues.purge": Write(lambda mq, n, _: mq.queues.purge(n, "a", **G), jobs, two_jobs, QUEUES),
+    "Queues.purge_all": Write(lambda mq, n, _: mq.queues.purge_all(n, delayed=False, **G), jobs, two_jobs, QUEUES),
     "Queues.reopen": Write(
         lambda mq, n, one: mq.queues.reopen(n, one.partition, [one.offset], **G), jobs, a_letter, QUEUES
     ),

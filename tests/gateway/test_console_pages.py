@@ -198,6 +198,7 @@ async def test_timers_and_schedules_are_listed_and_cancelled(site: Site) -> None
 async def test_a_queue_is_paused_resumed_and_purged(site: Site) -> None:
     await site.mq.topics.create("a", queues=True)
     await site.mq.publish_many("a", [("k", b"1"), ("k", b"2"), ("other", b"3")])
+    await site.mq.groups.create("g", "a")
     control = "/queues/control?topic=a&group=g&key=k&action="
     assert "This queue is paused" in (await submit(site.http, control + "pause")).text
     assert "This queue is paused" not in (await submit(site.http, control + "resume")).text
@@ -246,6 +247,7 @@ async def test_the_mirrors_page_shows_lag_and_problems(site: Site) -> None:
 async def test_lists_mark_paused_keys(site: Site) -> None:
     await site.mq.topics.create("mail", queues=True, partitions=1)
     await site.mq.publish_many("mail", [("ada", b"1"), ("bob", b"2")])
+    await site.mq.groups.create("g", "mail")
     await site.mq.queues.pause("mail", group="g", key="ada")
     for address in ("/queues?topic=mail&group=g", "/queues/jobs?topic=mail&group=g&state=ready"):
         rows = re.findall(r"<tr.*?</tr>", await page_with(site.http, address, "Paused"), re.DOTALL)

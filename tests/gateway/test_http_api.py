@@ -357,6 +357,7 @@ async def test_a_delayed_message_can_be_listed_and_cancelled(site: Site) -> None
 
 async def test_a_paused_group_receives_nothing_and_then_the_highest_priority(site: Site) -> None:
     topic, group = await new_topic(site, 1, queues=True, priorities=3), {"group": "app"}
+    assert (await site.http.put(f"{topic}/queues/group", params=group)).status_code == 204
     assert (await site.http.post(f"{topic}/queues/pause", params=group)).status_code == 204
     for priority in (0, 2, 1):
         await site.http.post(f"{topic}/messages", params={"priority": priority}, content=str(priority))

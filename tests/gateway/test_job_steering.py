@@ -77,6 +77,7 @@ async def test_jobs_are_listed_and_steered_over_http() -> None:
 async def test_tasks_are_found_by_id_and_name() -> None:
     async with embedded_site() as site:
         await site.mq.topics.create("tasks", queues=True, keyless=True)
+        await site.mq.groups.create("g", "tasks")
         for task_id, name in ((b"id-1", b"mail"), (b"id-2", b"report")):
             await site.mq.publish("tasks", b"body", headers={"id": task_id, "task": name}, delay="1h")
         for query in ("task_id=id-2", "state=delayed&task_name=report"):
@@ -93,20 +94,26 @@ async def test_tasks_are_found_by_id_and_name() -> None:
         assert (stats.ready, stats.delayed) == (1, 0)
 
 
-async def test_an_unknown_group_is_warned_about() -> None:
+async def test_an_unknown_group_is_refused() -> None:
     async with embedded_site() as site:
         await site.mq.topics.create("mail", queues=True, partitions=1)
         await site.mq.publish("mail", "job", key="ada")
-        first, second = [await site.http.post("/v1/topics/mail/queues/pause?group=é") for _ in range(2)]
-        assert first.status_code == 204
-        assert "is unknown" in first.headers["corgi-warning"]
-        assert "corgi-warning" not in second.headers
-        assert "is unknown" in (await site.http.post("/v1/jobs/cancel?group=x&job=mail/0@0")).headers["corgi-warning"]
+        for path in ("topics/mail/queues/pause?group=é", "jobs/cancel?group=x&job=mail/0@0"):
+            refusal = await site.http.post(f"/v1/{path}")
+            assert (refusal.status_code, "corgi group create" in refusal.text) == (404, True)
         address = "/queues/jobs/cancel?topic=mail&group=y&state=ready&job=mail/0@0"
         [csrf] = set(re.findall(r'name="csrf" value="(.*?)"', (await site.http.get(address)).text))
         page = await site.http.post(address, data={"csrf": csrf}, follow_redirects=True)
-        assert "Cancelled the job" in page.text
-        assert "is unknown" in page.text
+        assert "no consumer group" in page.text
+
+
+async def test_a_purge_can_keep_the_delayed_jobs_of_other_groups() -> None:
+    async with embedded_site() as site:
+        await site.mq.topics.create("mail", queues=True, cleanup="settled", cleanup_groups=["g", "audit"])
+        await site.mq.publish("mail", "now", key="ada")
+        await site.mq.publish("mail", "later", key="ada", delay="1h")
+        assert (await site.http.post("/v1/topics/mail/queues/purge?group=g")).status_code == 400
+        assert (await site.http.post("/v1/topics/mail/queues/purge?group=g&delayed=false")).json() == {"purged": 1}
 
 
 async def test_a_viewer_lists_jobs_and_cannot_change_them() -> None:

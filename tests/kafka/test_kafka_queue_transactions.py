@@ -41,7 +41,7 @@ def test_workers_get_only_committed_jobs(mq, topic):
 
 
 def test_share_group_reads_committed_jobs_by_default(cluster, mq, topic):
-    mq.queues.resume(topic, group=topic)  # the group then starts at the first message
+    mq.groups.create(topic, topic)  # the group then starts at the first message
     consumer = ShareConsumer({"bootstrap.servers": cluster.kafka, "group.id": topic})
     consumer.subscribe([topic])
     jobs = []
@@ -61,7 +61,7 @@ def test_kafka_readers_wait_in_the_gap_before_an_open_transaction(cluster, topic
     with corgi.connect_sync(cluster.native, request_timeout=PATIENCE_S) as mq:
         cleanup = {"cleanup": "settled", "cleanup_groups": ["workers"], "min_compaction_lag_ms": 0}
         mq.topics.create(topic, partitions=1, queues=True, **cleanup)
-        mq.queues.resume(topic, group=f"{topic}-share")
+        mq.groups.create(f"{topic}-share", topic)
         mq.publish(topic, b"unfinished", key="held")
         mq.publish(topic, b"finished", key="done")
         producer = Producer({"bootstrap.servers": cluster.kafka, "transactional.id": topic})

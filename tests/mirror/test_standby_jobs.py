@@ -162,6 +162,7 @@ async def test_changes_while_no_mirror_ran_are_followed(world, monkeypatch):
     timers = [await source.publish("jobs", b"later", delay=3_600 + number) for number in range(12)]
     named = await source.publish("jobs", b"old", delay="1h", timer_id="reminder")
     await source.schedules.put("gone", "jobs", b"x", cron=NEVER)
+    await source.groups.create("gone", "jobs")
     await source.queues.pause("jobs", group="gone")
     await source.publish_many("jobs", [b"job"] * 5)
     await take(source, 3)
@@ -245,6 +246,7 @@ async def test_promotion_is_refused_while_jobs_are_settled(world):
 
 async def test_only_selected_groups_are_copied(world):
     for group in ("workers", "other"):
+        await world.source.groups.create(group, "jobs")
         await world.source.queues.pause("jobs", group=group)
     async with world.mirror(groups="workers"):
         await world.caught_up("jobs")
@@ -288,7 +290,7 @@ async def test_selected_group_is_only_readable_on_the_standby(world):
     for call in (
         mq.leases.receive("jobs", group="workers"),
         mq.leases.receive("jobs", group="unused"),
-        mq.queues.pause("jobs", group="unused"),
+        mq.groups.create("unused", "jobs"),
         mq.queues.purge_all("jobs", group="workers"),
         mq.groups.reset("workers", "jobs", "earliest"),
         mq.groups.delete("workers"),

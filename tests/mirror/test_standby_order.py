@@ -280,7 +280,7 @@ async def test_offset_waits_for_a_delayed_result_that_fires_before_it_is_copied(
 
     async def run_later(copier, *arguments):
         await eventually(lambda: copier._requests._new)
-        await world.source.jobs.run_all_now("next", group="workers")
+        await world.source.timers.fire_all("next")
         await eventually(lambda: job_state_of(world.source_broker, "next")[0] == 1)
         may_copy_jobs.set()
         await run(copier, *arguments)

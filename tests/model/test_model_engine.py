@@ -6,7 +6,7 @@ import pytest
 
 from corgi.client.admin.queues import Queues
 from model import shrinking
-from model.jobs.administration import Pause, Resume
+from model.jobs.administration import CreateGroup, Pause, Resume
 from model.jobs.consuming import Finish, StartWorker
 from model.jobs.publishing import Publish
 from model.jobs.run import JobRun
@@ -93,10 +93,10 @@ def test_failure_shrinks_to_a_test_that_can_be_pasted(monkeypatch, tmp_path):
 
     with monkeypatch.context() as patch:
         patch.setattr(Queues, "resume", do_nothing)
-        steps = Publish(1), Pause("b"), StartWorker(2), Together(Publish(3), Resume("b")), Finish(1)
+        steps = CreateGroup(), Publish(1), Pause("b"), StartWorker(2), Together(Publish(3), Resume("b")), Finish(1)
         run = JobRun.replay(Program(features=frozenset(["keyless"]), steps=steps))
         shrunk = shrinking.shrink(run)
-        assert shrunk.executed == Program(steps=(Pause("b"), Resume("b")))
+        assert shrunk.executed == Program(steps=(CreateGroup(), Pause("b"), Resume("b")))
         path = tmp_path / "pasted.py"
         path.write_text(shrinking.as_test(shrunk), encoding="utf-8")
         [test] = [value for name, value in runpy.run_path(str(path)).items() if name.startswith("test_")]

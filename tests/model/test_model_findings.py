@@ -5,6 +5,7 @@ import pytest
 from model.jobs.administration import (
     Alter,
     Configure,
+    CreateGroup,
     DeleteGroup,
     InvalidCall,
     Pause,
@@ -71,6 +72,7 @@ def test_lease_of_cancelled_job_in_object_storage_survives_a_restart():
         Publish(job=1),
         Publish(job=4, expires=True),
         PublishMany(first=5, keys="cacc-b--cbca"),
+        CreateGroup(),
         Cancel(job=7),
         Fault(kind="isolate"),
         Cancel(job=15),

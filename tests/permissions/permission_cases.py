@@ -603,10 +603,12 @@ cases(
 cases(
     "read jobs, read g",
     {
+        "groups.create": lambda mq, _: mq.groups.create("g", "jobs"),
         "queues.pause": lambda mq, _: mq.queues.pause("jobs", key="paused", **G),
         "queues.resume": lambda mq, _: mq.queues.resume("jobs", key="paused", **G),
         "queues.configure": lambda mq, _: mq.queues.configure("jobs", key_concurrency=1, **G),
     },
+    *("corgi group create g jobs", f"PUT {JOBS}/queues/group?group=g"),
     "corgi queue configure jobs --group g --key-concurrency 1",
     *[f"corgi queue {verb} jobs paused --group g" for verb in ("pause", "resume")],
     *[f"POST {JOBS}/queues/{verb}?group=g&key=paused" for verb in ("pause", "resume")],

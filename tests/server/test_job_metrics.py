@@ -11,8 +11,11 @@ import pytest
 from tests.broker.queues.share_cluster import Member, ShareCluster
 
 import corgi
+from corgi.base.queue_controls import ControlChange
 from corgi.broker.queues.job_counts import STATES
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT
+from corgi.client.admin.queue_controls import GroupQueues
+from corgi.client.transport.requests import route_of
 from corgi.server import job_samples as module
 from corgi.server.job_samples import job_samples
 from corgi.server.metric_catalog import METRICS
@@ -95,7 +98,8 @@ async def test_a_queue_is_reported_before_its_first_worker_and_scraping_creates_
         assert 3_600 <= scrape(virtual_cluster)["jobs_oldest_seconds", "", "jobs"] < 3_700
         assert not await mq.groups.list()
 
-        await mq.queues.pause("jobs", group="workers", key="k0")  # which touches one partition
+        queues = GroupQueues(mq._shell, "workers", await route_of(mq._shell, "jobs"))
+        await queues.change(ControlChange(True, b"k0"))  # which creates the group in one partition
         await check(virtual_cluster, mq, "jobs", "workers", 12, 0, 0, 0, 0)
         assert {series[1:3] for series in scrape(virtual_cluster)} == {(), ("workers", "jobs")}
         assert ("jobs_paused", "workers", "jobs") not in scrape(virtual_cluster)
@@ -104,7 +108,7 @@ async def test_a_queue_is_reported_before_its_first_worker_and_scraping_creates_
         totals = scrape(virtual_cluster)
         assert (totals["jobs_paused", "workers", "jobs"], totals["jobs_oldest_seconds", "workers", "jobs"]) == (1, 0)
 
-        await mq.queues.resume("jobs", group="second")  # as the autoscaling guide recommends
+        await mq.groups.create("second", "jobs")  # as the autoscaling guide recommends
         assert states(virtual_cluster, "jobs", "second") == (12, 0, 0, 0, 0)
 
 

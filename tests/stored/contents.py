@@ -344,6 +344,7 @@ async def _write_settlements(mq, prefix):
     topic = f"{prefix}-causes"
     await mq.topics.create(topic, partitions=1, queues=True)
     await mq.publish(topic, b"job", key="purged")
+    await mq.groups.create(GROUP, topic)
     assert await mq.queues.purge(topic, "purged", group=GROUP) == 1
     await mq.publish(topic, b"job", key="postponed")
     async with mq.receiver(topic, group=GROUP) as receiver:
@@ -398,6 +399,7 @@ async def _write_handover(mq, prefix):
         assert await target.write([Write(copy.groups[0], MirrorEntry(copy.topic, 0, 0, len(batch)), batch)]) == [None]
         early = JobEntry(copy.topic, 0, 0, 1, (Progress("selected", 0, 1, None),), results="missing")
         assert await target.write_jobs(copy.groups[0], [early]) == [None]
+    await mq.groups.create("own", f"{prefix}-standby")
     await mq.queues.pause(f"{prefix}-standby", group="own")
     await target.alter(f"{prefix}-promoted", 0, {"mirror": "promoted", "label.mirror_handover": "pending"})
     await mq.publish(f"{prefix}-promoted", b"after")
@@ -677,7 +679,7 @@ async def _write_moved_schedule(mq, topic):
     await mq.topics.create(topic, partitions=2, queues=True)
     for key in ("a", "d"):
         await mq.schedules.put("moved", topic, b"report", key=key, cron="0 3 29 2 *")
-    await mq.queues.pause(topic, group=topic)
+    await mq.groups.create(topic, topic)
     await mq.groups.delete(topic)
 
 

@@ -82,7 +82,7 @@ async def _with_near_name(mq: Corgi, error: CorgiError) -> CorgiError:
     with contextlib.suppress(CorgiError, TimeoutError):
         async with asyncio.timeout(CONNECT_S):
             known = await (mq.topics.list() if error.code == "unknown-topic" else mq.groups.list())
-            near = difflib.get_close_matches(named[1], [one.name for one in known], n=1)
+            near = difflib.get_close_matches(named[1], [one.name for one in known if one.name != named[1]], n=1)
     return reworded(error, hint=f"did you mean {near[0]!r}? Or {error.hint}") if near else error
 
 

@@ -145,6 +145,26 @@ def describe(group: str, /, *, cluster: ClusterOption = None, output: OutputOpti
 
 
 @app.command(help_epilogue="")
+def create(group: str, topic: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Create a consumer group of queue workers, to pause or purge it before its first worker.
+
+    Example: corgi group create billing jobs
+
+    JSON: {"group", "topic"}
+
+    Parameters
+    ----------
+    group
+        The consumer group. Nothing changes if it exists in the topic.
+    topic
+        A topic with queues.
+    """
+    call(cluster, lambda mq: mq.groups.create(group, topic))
+    report_done(output, {"group": group, "topic": topic}, f"{group} exists in {topic}")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
 def reset(
     group: str,
     topic: str,

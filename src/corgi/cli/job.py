@@ -138,7 +138,7 @@ def cancel(
     job
         The job's ID, as shown by corgi job list. With --all, the topic.
     group
-        The consumer group. A delayed job is cancelled for all groups.
+        The consumer group. A delayed job is refused if other groups would lose it too.
         Without it, JOB is the ID of a submitted job, and the right to publish is enough.
     topic
         With this, JOB is the ID of a framework's task in that topic, or a name that only one task has.

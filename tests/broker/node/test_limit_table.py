@@ -98,6 +98,12 @@ async def add_worker_process(mq, _):
     await keep_running(other.run(ignore, "jobs", group="workers"))
 
 
+async def pause_key(mq, number):
+    if not number:
+        await mq.groups.create("workers", "jobs")
+    await mq.queues.pause("jobs", group="workers", key=str(number))
+
+
 async def add_retry(mq, number):
     if not number:
         await keep_running(mq.run(fail, "jobs", group="workers", backoff="1h", backoff_max="1h"))
@@ -185,14 +191,14 @@ CASES = {
     "group-partitions": Case(ten("broker.consumers.coordinator.UNITS_MAX"), widen_subscription),
     "queue-groups": Case(
         ten("state.settled_sets.SETS_MAX"),
-        lambda mq, number: mq.queues.pause("jobs", group=f"pod-{number}"),
+        lambda mq, number: mq.groups.create(f"pod-{number}", "jobs"),
         delete_groups,
     ),
     "queue-clients": Case(ten("state.settled.WORKERS_MAX"), add_worker_process, stop_consumers),
     "retries": Case(ten("state.settled.TRIES_MAX"), add_retry, lambda mq: mq.queues.purge_all("jobs", group="workers")),
     "paused-keys": Case(
         ten("base.queue_controls.PAUSED_KEYS_MAX"),
-        lambda mq, number: mq.queues.pause("jobs", group="workers", key=str(number)),
+        pause_key,
         lambda mq: asyncio.gather(*[mq.queues.resume("jobs", group="workers", key=key) for key in "012"]),
     ),
     "resolved-ranges": Case(

@@ -355,6 +355,7 @@ async def test_a_group_with_committed_offsets_can_still_take_leases(mq):
         (await anext(aiter(messages))).ack()
     await mq.groups.set_filter("mail", "orders", PAID)
     await publish(mq, ["new", "paid"])
+    await mq.groups.create("mail", "orders")
     leased = await mq.leases.receive("orders", group="mail", wait="5s")
     assert [one.message.value for one in leased] == [b"paid1"]
 

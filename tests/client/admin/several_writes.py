@@ -59,7 +59,7 @@ async def freeze(mq, topic="jobs"):
 async def queue(mq, topic="jobs"):
     await mq.topics.create(topic, partitions=PARTITIONS, queues=True)
     await publish(mq, topic)
-    await mq.queues.resume(topic, group=GROUP)
+    await mq.groups.create(GROUP, topic)
 
 
 async def publish(mq, topic="jobs", **options):

@@ -41,6 +41,7 @@ async def test_action_on_one_job_spares_its_batch(mq, name, virtual_cluster, mon
     assert [int(job.message.value) for job in jobs] == list(range(6))
     assert (await mq.queues.stats(name, **G)).delayed == 6
 
+    await mq.groups.create("g", name)
     await mq.jobs.cancel(jobs[1].id, **G)
     await mq.jobs.run_now(jobs[3].id, **G)
     [cancelled] = await mq.trace(name, timer=jobs[1].id)

@@ -125,6 +125,7 @@ async def test_rare_state_is_found_without_tracing_the_other_jobs(mq, name, monk
 
 async def test_page_without_recorded_endings_is_bounded(mq, name):
     await topic_with(mq, name, *[(None, b"x")] * (2 * finished_jobs.ROUNDS_MAX + 1))
+    await mq.groups.create("g", name)
     await mq.queues.purge_all(name, **G)
     assert [page.items for page in await pages_of(mq, name, "dead", limit=2)] == [[], []]
 

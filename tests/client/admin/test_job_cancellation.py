@@ -32,6 +32,7 @@ async def code_of(call):
 @pytest.mark.parametrize("key", ["a", None])
 async def test_waiting_job_is_cancelled_for_one_group(mq, name, key):
     await topic_with(mq, name, (key, b"first"), (key, b"second"))
+    await mq.groups.create("g", name)
     assert await mq.jobs.cancel(f"{name}/0@0", **G) == NEW
     assert [one.message.offset for one in await mq.leases.receive(name, limit=5, **G)] == [1]
     assert (await mq.leases.receive(name, group="other"))[0].message.offset == 0
@@ -236,6 +237,7 @@ async def test_batch_is_interrupted_when_all_its_jobs_are_cancelled(mq, name):
 async def test_delayed_job_is_never_published(mq, name):
     await topic_with(mq, name, ("a", b"job"))
     timer = await mq.publish(name, b"later", key="a", delay="10s")
+    await mq.groups.create("g", name)
     assert await mq.jobs.cancel(timer.id, **G) == NEW
     await asyncio.sleep(20)
     assert await mq.topics.offsets(name) == {0: 1}
@@ -247,7 +249,7 @@ async def test_delayed_job_is_never_published(mq, name):
      ("none/0@0", "unknown-topic"), ("plain/0@0", "invalid-argument"), ("t/0/abcd", "timer-over")],
 )  # fmt: skip
 async def test_unknown_job_is_refused(mq, job, code):
-    await topic_with(mq, "t", ("a", b"job"))
+    await topic_with(mq, "t", ("a", b"job"), cleanup="settled", cleanup_groups="g")
     await mq.topics.create("plain")
     assert await code_of(mq.jobs.cancel(job, **G)) == code
     assert await code_of(mq.jobs.run_now(job, **G)) == code

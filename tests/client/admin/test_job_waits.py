@@ -68,6 +68,7 @@ async def test_delayed_job_is_published_once_with_the_current_time(mq, name, vir
     await mq.topics.create(name, queues=True, partitions=1)
     timer = await mq.publish(name, b"later", key="a", delay="100s", headers={"h": b"v"}, **options)
     await mq.publish(name, b"other", key="b", delay="1h")
+    await mq.groups.create("g", name)
     await mq.jobs.run_now(timer.id, **G)
     [job] = await jobs_in(mq, name, "ready")
     assert (job.message.value, job.message.header("h")) == (b"later", b"v")
@@ -79,6 +80,7 @@ async def test_delayed_job_is_published_once_with_the_current_time(mq, name, vir
 async def test_timer_of_another_topic_is_not_fired(mq):
     await mq.topics.create("mine", queues=True, partitions=1)
     await mq.topics.create("theirs", queues=True, partitions=1, colocate_with="mine")
+    await mq.groups.create("g", "mine")
     timer = await mq.publish("theirs", b"later", key="a", delay="1h")
     with pytest.raises(corgi.CorgiError) as raised:
         await mq.jobs.run_now(timer.id.replace("theirs", "mine"), **G)
@@ -92,6 +94,7 @@ async def test_all_delayed_jobs_are_published_once_in_order(mq, name, monkeypatc
     monkeypatch.setattr(early, "FIRED_MAX", 7)
     monkeypatch.setattr(early, "TIMERS_PER_COMMAND", 2)
     await mq.topics.create(name, queues=True, partitions=1)
+    await mq.groups.create("g", name)
     await asyncio.gather(*[mq.publish(name, b"%d" % n, key="a", delay=1_000 + 60 * n) for n in reversed(range(40))])
     leader = (await mq.topics.describe(name)).partitions[0].leader
     call = asyncio.create_task(mq.jobs.run_all_now(name, state="delayed", **G))
@@ -227,6 +230,7 @@ async def test_running_worker_learns_that_the_level_was_raised(mq, name, virtual
 
 async def test_steering_needs_its_feature_level(mq, name, monkeypatch):
     await topic_with(mq, name, ("a", b"job"))
+    await mq.groups.create("g", name)
     require = levels.require
     level_4 = levels.Level(4)
     monkeypatch.setattr(levels, "require", lambda _active, _recorded, *feature: require(level_4, level_4, *feature))

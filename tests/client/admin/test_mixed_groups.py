@@ -86,5 +86,6 @@ async def test_offsets_from_before_a_migration_to_workers_are_no_lag(virtual_clu
     await mq.publish("jobs", b"x", key=b"key")
     async with mq.subscribe("jobs", group=GROUP, start="earliest") as messages, await anext(messages):
         pass
+    await mq.groups.create(GROUP, "jobs")
     async with worker(mq, "jobs"):
         assert await lags(mq) == [("jobs", 0), ("plain", 1)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -10,7 +11,6 @@ import corgi
 from corgi.base import levels
 from corgi.client.arguments import OwnHeaders
 from corgi.state import dedup
-from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
@@ -65,13 +65,19 @@ async def assert_retry_is_refused(mq, topic):
 @pytest.mark.parametrize("settled_by", ["nothing", "filter", "workers", "purge"])
 async def test_retry_is_refused_for_a_stopped_group(mq, name, settled_by):
     await create(mq, name)
-    if settled_by == "workers":
+    if settled_by == "workers":  # which only a group that has had both kinds of consumer can do
+        await by_offset(mq, name, "mail")
+        await mq.groups.create("mail", name)
+        await as_worker(mq, name, "mail")
+        await mq.groups.reset("mail", name, "latest")
+        await mq.publish(name, b"paid", key="a")
         await as_worker(mq, name, "mail")
     if settled_by == "filter":
         await mq.groups.set_filter("mail", name, {"type": "paid"})
         await mq.publish(name, b"other", key="a")
     await by_offset(mq, name, "mail", rejects=True)
     if settled_by == "purge":
+        await mq.groups.create("mail", name)
         await mq.queues.purge_all(name, **MAIL)
     await assert_retry_is_refused(mq, name)
 
@@ -89,6 +95,7 @@ async def test_retry_reaches_workers_whose_group_has_old_offsets(mq, name, past)
     await create(mq, name)
     await mq.publish(name, b"other", key="b")
     await by_offset(mq, name, "mail")
+    await mq.groups.create("mail", name)
     if past == "reset":
         await mq.groups.reset("mail", name, "earliest")
     await as_worker(mq, name, "mail", rejects=True)
@@ -104,6 +111,7 @@ async def test_retry_leaves_only_the_letters_of_offset_readers(mq, name):
     letters = mq.dead_letters(name, **MAIL)
     [letter] = [one async for one in letters.unresolved()]
     await mq.publish(name, b"replayed", key="a", headers=OwnHeaders(letter.headers))  # as older SDKs pass headers on
+    await mq.groups.create("mail", name)
     await as_worker(mq, name, "mail", rejects=True)
     assert await letters.retry() == (2, 1)
 
@@ -117,6 +125,7 @@ async def test_retry_leaves_a_letter_from_before_level_8(mq, name, monkeypatch, 
         patch.setattr(levels, "CONTINUED_JOBS", levels.NEWEST + 1)
         await by_offset(mq, name, "mail", rejects=True)
     if settled_by == "pause":
+        await mq.groups.create("mail", name)
         await mq.queues.pause(name, **MAIL)
     if settled_by == "deletion":
         await mq.groups.delete("mail")
@@ -160,17 +169,27 @@ async def test_copy_reaches_no_other_group(mq, name, consume, declared):
 
 
 @pytest.mark.virtual_cluster(nodes=3, clock_skew=True)
-@pytest.mark.known_issue("retried-copy-reaches-other-readers")
 async def test_other_offset_readers_skip_a_copy_with_append_time(mq, name):
-    """The clocks differ, because readers do skip a copy that was stored in the millisecond in which it was made."""
     await create(mq, name, cleanup="settled", cleanup_groups=["mail"], timestamp_type="LogAppendTime")
     handled = await by_offset(mq, name, "ledger")
     await as_worker(mq, name, "mail", rejects=True)
     assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
     handled += await by_offset(mq, name, "ledger")
     assert len(await as_worker(mq, name, "mail")) == 1
-    assert [one.value for one in handled if one.header("corgi-retry-for") is None] == [b"paid"]  # the remedy
-    expect([one.value for one in handled], [b"paid"])
+    assert [one.value for one in handled] == [b"paid"]
+
+
+@pytest.mark.virtual_cluster(nodes=3, clock_skew=True)
+@pytest.mark.parametrize("timestamp_type", ["CreateTime", "LogAppendTime"])
+async def test_readers_without_a_group_skip_a_copy(mq, name, timestamp_type):
+    settings = {"timestamp_type": timestamp_type, "min_compaction_lag_ms": 3_600_000}
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"], **settings)
+    await as_worker(mq, name, "mail", rejects=True)
+    assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
+    await mq.publish(name, b"later", key="a")
+    async with mq.subscribe(name, start="earliest") as subscription:
+        assert [(await anext(subscription)).value for _ in range(2)] == [b"paid", b"later"]
+    assert [one.value async for one in mq.replay(name)] == [b"paid", b"later"]
 
 
 async def by_polling(mq, topic, group):
@@ -226,10 +245,9 @@ async def test_headers_of_a_copy_hide_no_other_message(mq, name, consume):
 
 
 @pytest.mark.parametrize("consume", [by_offset, as_worker])
-async def test_controls_warn_only_a_group_that_reads_by_offset(mq, name, consume, caplog):
+async def test_controls_refuse_only_a_group_that_reads_by_offset(mq, name, consume):
     for control, act in CONTROLS.items():
         await create(mq, topic := f"{name}-{control}")
         await consume(mq, topic, "mail")
-        caplog.clear()
-        await act(mq, topic)
-        assert ("by offset" in caplog.text) == (consume is by_offset), control
+        with pytest.raises(corgi.CorgiError, match="by offset") if consume is by_offset else nullcontext():
+            await act(mq, topic)

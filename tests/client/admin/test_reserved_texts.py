@@ -49,6 +49,7 @@ async def test_worker_name_has_no_meaning(virtual_cluster, name, has_fields, wor
 async def test_purge_names_its_client(virtual_cluster, name, has_fields):
     async with corgi.connect(virtual_cluster.servers, name="purge:ops") as mq:
         await topic_with(mq, name, ("a", b"job"))
+        await mq.groups.create("g", name)
         assert await mq.queues.purge(name, "a", **G) == 1
         assert [(event.kind, event.by) for event in await events_of(mq, name)] == [("purged", "purge:ops")]
 

@@ -93,7 +93,9 @@ async def test_each_way_to_end_a_job_writes_a_notice(mq, name):
     await mq.jobs.cancel(f"{name}/0@0", **G)
     await mq.jobs.cancel(first.id, **G)
     await mq.queues.purge(name, "b", **G)
+    await mq.groups.create("other", name)
     await mq.queues.purge_all(name, group="other", delayed=False)
+    await mq.groups.delete("other")
     await mq.queues.purge_all(name, **G)
     assert await notices_of(mq, name) == [
         ("cancelled", f"{name}/0@0", b"0"),
@@ -109,7 +111,7 @@ async def test_each_way_to_end_a_job_writes_a_notice(mq, name):
 async def test_expired_jobs_get_notices(mq, name, monkeypatch, limit, expired, dead_letters):
     monkeypatch.setattr(endings, "NOTICED_MAX", 2)
     await queue_with_notices(mq, name, *[("a", b"old")] * 5, queue_dead_letters=dead_letters, **limit)
-    await mq.queues.resume(name, **G)  # creates the consumer group
+    await mq.groups.create("g", name)
     await asyncio.sleep(15)
     assert await notices_of(mq, name) == [("expired", f"{name}/0@{offset}", b"old") for offset in range(expired)]
     assert (await mq.queues.stats(name, **G)).ready == 5 - expired
@@ -183,6 +185,7 @@ async def test_task_id_must_match_exactly(mq, name):
         ("delayed", "1", "mail"),
         ("ready", "1", "mail"),
     ]
+    await mq.groups.create("g", name)
     await mq.jobs.cancel("1", topic=name, **G)
     assert not (await mq.jobs.list(name, state=None, task_id="1", **G)).items
     assert {job.task_id for job in await jobs_in(mq, name, "ready")} == {"10", "11"}
@@ -192,6 +195,7 @@ async def test_task_name_must_be_unique_for_a_control(mq, name):
     await mq.topics.create(name, queues=True, keyless=True)
     for task_id, task_name in (("a1", "mail"), ("a2", "mail"), ("a3", "report")):
         await send_task(mq, name, task_id, task_name, delay="1h")
+    await mq.groups.create("g", name)
     await mq.jobs.run_now("report", topic=name, **G)
     assert [job.task_id for job in await jobs_in(mq, name, "ready")] == ["a3"]
     for task, code in (("mail", "invalid-argument"), ("", "invalid-argument"), ("unknown", "job-over")):

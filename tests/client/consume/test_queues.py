@@ -312,6 +312,7 @@ def test_queues_can_be_listed_and_purged(servers: str, name: str, capsys: pytest
     with corgi.connect_sync(servers) as mq:
         for number in range(3):
             mq.publish(name, b"%d" % number, key="anna")
+        mq.groups.create("app", name)
         mq.publish(name, b"x", key="bert")
         listed = told("ls", name)
         assert isinstance(listed, dict)
@@ -410,6 +411,7 @@ async def test_reopening_reports_the_messages_that_are_not_stored_and_reopens_th
 ) -> None:
     await mq.topics.create(name, partitions=1, queues=True)
     await mq.publish(name, b"job", key="anna")
+    await mq.groups.create("app", name)
     assert await mq.queues.purge(name, "anna", group="app") == 1
     with pytest.raises(CorgiError, match="1 of 2 messages are not stored"):
         await mq.queues.reopen(name, 0, [0, 5], group="app")
@@ -419,6 +421,7 @@ async def test_reopening_reports_the_messages_that_are_not_stored_and_reopens_th
 async def test_the_status_warns_of_unhandled_messages_that_were_deleted(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=1, queues=True)
     await mq.publish_many(name, [("anna", b"job"), ("ben", b"job")])
+    await mq.groups.create("app", name)
     await mq.queues.purge(name, "anna", group="app")
     await mq.topics.trim(name, {0: 2})
     await mq.queues.list(name, group="app")
@@ -477,6 +480,7 @@ def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, caps
     publish = ["pub", name, str(tmp_path / "jobs"), "--expires", "1h", "--cluster", servers, "--priority"]
     assert main([*publish, "2"]) != 0
     assert main([*publish, "1"]) == 0
+    assert main(["group", "create", "app", name, "--cluster", servers]) == 0
     queue("pause", name, "tenant")
     limits = {"key_concurrency": 1, "key_rate": None, "concurrency": 3, "rate": "5/m"}
     configured = queue("configure", name, "--rate", "5/m", "--concurrency", "3", "--key-rate", "none")

@@ -210,7 +210,7 @@ async def test_unknown_outcome_stores_the_result_once(mq, far, monkeypatch, comm
 
 async def stage_acknowledgement(mq, far, life_s=600.0):
     """Leave the transaction of a worker that has died before its decision."""
-    await mq.queues.resume("jobs", group=GROUP)  # which creates the settled set
+    await mq.groups.create(GROUP, "jobs")
     transaction = OpenTransaction(mq, life_s)
     job = Acknowledgement(GROUP, (await route_of(mq._shell, "jobs")).topic, 0, 0)
     await transaction.publish(far, b"a", value=b"of the dead worker", acknowledgements=(job,))

@@ -128,6 +128,7 @@ async def test_offsets_of_an_earlier_subscriber_are_no_work(mq):
     async with mq.subscribe("t", group="g", start="earliest") as messages:
         (await anext(aiter(messages))).ack()
     await mq.publish("t", b"")
+    await mq.groups.create("g", "t")
     assert await handled(mq) == 2
 
 
@@ -154,6 +155,7 @@ async def test_callback_of_a_batch_is_awaited(mq):
 async def test_stop_and_errors_end_only_their_own_run(mq):
     await mq.topics.create("t", kind="events")
     await mq.publish("t", b"")
+    await mq.groups.create("paused", "t")
     await mq.queues.pause("t", group="paused")
     stop = asyncio.Event()
     asyncio.get_running_loop().call_later(30, stop.set)

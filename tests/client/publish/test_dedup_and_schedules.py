@@ -103,6 +103,7 @@ async def test_a_late_copy_of_a_purge_spares_later_messages_and_timers(mq, name)
         await mq.publish(name, b"", delay="1h", timer_id="a")
 
     await publish()
+    await mq.groups.create("app", name)
     sent = await requests_of(mq, mq.queues.purge_all(name, group="app", delayed=True))
     await publish()
     for request in sent:

@@ -113,6 +113,7 @@ async def test_purge_and_cancellation_leave_an_open_transaction(mq, jobs):
     await aborted(mq, jobs, b"a")
     await mq.publish(jobs, b"after", key="a")
     await mq.publish(jobs, b"after", key="b")
+    await mq.groups.create(GROUP, jobs)
     with pytest.raises(CorgiError) as refusal:
         await mq.jobs.cancel(f"{jobs}/0@{offset}", group=GROUP)
     assert refusal.value.code == "job-over"

@@ -172,6 +172,7 @@ async def test_cause_outlives_the_history(virtual_cluster, monkeypatch, end, sta
 async def test_other_consumer_group_stores_no_cause(virtual_cluster):
     mq = await connected(virtual_cluster)
     job = await mq.submit(TOPIC, b"x")
+    await mq.groups.create("auditors", TOPIC)
     await mq.jobs.cancel(job.id, group="auditors")
     assert await stored(mq, "jobs.results") == []
 

@@ -28,6 +28,7 @@ async def trim_history(cluster, mq, monkeypatch):
     group = node.groups[node.meta.topics.get(TOPIC).group_of(0)]
     history = group.machine.partitions[CHECKPOINTS, int(group.id)]
     end = history.end
+    await mq.groups.create("auditors", TOPIC)
     await mq.queues.pause(TOPIC, group="auditors")
     system_bytes = retention.system_bytes
     for module in (retention, log_starts):

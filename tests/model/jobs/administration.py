@@ -4,7 +4,7 @@ import asyncio
 from itertools import takewhile
 
 from model.jobs.publishing import Publish
-from model.jobs.records import ALL, HOURLY, KEYS, MAIN, OUTPUTS, POLLER, TOPIC, Group, View, rate_text
+from model.jobs.records import ALL, HOURLY, KEYS, MAIN, OUTPUTS, POLLER, TASKS, TOPIC, Group, View, rate_text
 from model.jobs.steering import GroupStep
 from model.states import Refusal, either
 from model.steps import SHORT_S, Step, pick
@@ -12,12 +12,28 @@ from model.steps import SHORT_S, Step, pick
 LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4, HOURLY), "rate": (5,)}
 HEARD_S = 0.2  # until the workers have heard of a reset
 RETENTION_S = 4.0
+CLEANUP_S = 6.0  # for a round of cleanup
 RETENTION_CHECKS_S = 2.5  # for the check of each second, and the dead letters
 SETTINGS = {"queue_messages_max": (1, 2), "queue_age_ms": (int(SHORT_S * 1000),), "max_bytes": (1,)}
 
 
+class CreateGroup(GroupStep):
+    calls = ("Groups.create",)
+    weights = (1, 2)
+
+    def applies(self, state):
+        return super().applies(state) and not state.groups[self.group].is_in_all_partitions
+
+    def apply(self, state):
+        state.create_group(self.group)
+
+    async def perform(self, run, state):
+        await run.mq.groups.create(self.group, TOPIC)
+
+
 class Pause(GroupStep):
     calls = ("Queues.pause",)
+    needs_group = True
 
     key: str = ALL
 
@@ -26,8 +42,11 @@ class Pause(GroupStep):
         return cls(chance.choice((ALL, *KEYS)), group=pick(chance, state.groups))
 
     def apply(self, state):
+        if refusal := state.refusal_for(self.group):
+            return refusal
         state.create_group(self.group, in_all_partitions=self.key == ALL)
         state.groups[self.group].paused.add(self.key)
+        return None
 
     async def perform(self, run, state):
         await run.mq.queues.pause(TOPIC, group=self.group, key=None if self.key == ALL else self.key)
@@ -46,7 +65,10 @@ class Resume(GroupStep):
         return key and cls(key, group=group)
 
     def apply(self, state):
+        if refusal := state.refusal_for(self.group):
+            return refusal
         state.groups[self.group].paused.discard(self.key)
+        return None
 
     async def perform(self, run, state):
         await run.mq.queues.resume(TOPIC, group=self.group, key=None if self.key == ALL else self.key)
@@ -311,6 +333,41 @@ class RecreateTopic(Step):
             await asyncio.sleep(5)  # a pattern finds a new topic "within a few seconds"
 
 
+class RunTasks(Step):
+    """Submit a job to TASKS, and let one consumer group finish its backlog there. Cleanup then gets its turn.
+
+    A group receives every job since it first attached. Of the earlier ones, cleanup may have deleted any.
+    """
+
+    weights = (0, 0, 0, 2)
+    duration_s = CLEANUP_S + 4
+    can_overlap = False
+
+    job: int
+    group: str = "workers"
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers), chance.choice(("workers", "workers", "reports")))
+
+    def apply(self, state):
+        state.tasks.append(self.job)
+        for owed in state.owed_tasks.values():
+            owed.append(self.job)
+        owed = state.owed_tasks.get(self.group, state.tasks if self.group == "workers" else [self.job])
+        state.owed_tasks[self.group] = []
+        return tuple(owed)
+
+    async def perform(self, run, state):
+        await run.mq.topics.create(TASKS, kind="tasks", min_compaction_lag_ms=0, exist_ok=True)
+        await run.mq.publish(TASKS, str(self.job))
+        seen = []
+        await run.mq.run(lambda message: seen.append(int(message.value)), TASKS, group=self.group, until_idle=True)
+        await asyncio.sleep(CLEANUP_S)
+        is_new = self.group != "workers" and self.group not in state.owed_tasks
+        return tuple(sorted([job for job in seen if not is_new or job == self.job]))
+
+
 class InvalidCall(Step):
     """A call that is valid except for its last part, and must change nothing."""
 
@@ -324,6 +381,8 @@ class InvalidCall(Step):
         ("schedule", "invalid-argument"),
         ("filter", "invalid-argument"),
         ("reset", "unknown-partition"),
+        ("purge", "unknown-group"),
+        ("kind", "topic-exists"),
     )
 
     call: str
@@ -354,9 +413,16 @@ class InvalidCall(Step):
                 await mq.groups.set_filter(MAIN, TOPIC, {"task": ["z", "*z"]})
             case "reset":
                 await mq.groups.reset(MAIN, TOPIC, "latest", partitions=[0, 99])
+            case "purge":
+                await mq.queues.purge_all(TOPIC, group="misspelt")
+            case "kind":
+                await mq.topics.create(TOPIC, kind="table", exist_ok=True)
 
 
-STEPS = (Pause, Resume, Configure, SetFilter, Reset, DeleteGroup, Alter, Trim, Retain, RecreateTopic, InvalidCall)
+STEPS = (
+    CreateGroup, Pause, Resume, Configure, SetFilter, Reset, DeleteGroup, Alter, Trim, Retain, RecreateTopic, RunTasks,
+    InvalidCall,
+)  # fmt: skip
 
 
 def _may_have_prefetched(state):

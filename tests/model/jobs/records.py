@@ -8,6 +8,7 @@ import msgspec
 TOPIC = "jobs.fifo"  # with this name and that of MAIN, it can be an SQS queue
 OUTPUTS = "outputs"  # exactly-once results and callbacks
 ELSEWHERE = "mail"  # another topic of the same consumer groups
+TASKS = "tasks"  # a topic of that kind, whose cleanup waits for every attached consumer group
 MAIN = "sqs"  # the consumer group that decides outcomes
 OTHER = "audit"
 KEYS = ("a", "b", "c")

@@ -25,7 +25,7 @@ from model.jobs.records import (
     View,
     Worker,
 )
-from model.states import Mismatch, State, either, expect
+from model.states import Mismatch, Refusal, State, either, expect
 
 EXPIRY_SLACK_S = 1.5
 RATE_SLACK_S = 0.5
@@ -51,6 +51,8 @@ class JobModel(State, kw_only=True):
     reuses_offsets: bool = False  # those of an earlier topic with its name, or of the cluster that it continues
     batches: dict[int, Batch] = field(default_factory=dict)
     batch_jobs: dict[int, tuple[int, ...]] = field(default_factory=dict)  # also of batches that have no callback left
+    tasks: list[int] = field(default_factory=list)  # the jobs of TASKS
+    owed_tasks: dict[str, list[int]] = field(default_factory=dict)  # by each consumer group that has attached there
     outputs: list[int] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)
     altered_at: float = 0.0  # when the settings last changed
@@ -137,6 +139,21 @@ class JobModel(State, kw_only=True):
     def create_group(self, name, *, in_all_partitions=True):
         self.groups[name].exists = True
         self.groups[name].is_in_all_partitions |= in_all_partitions or self.partitions == 1
+
+    def is_known(self, name):
+        """Return whether the topic certainly has or names a consumer group. One in doubt may have left a trace."""
+        group = self.groups[name]
+        return group.exists or bool(group.filter) or self.has("cleanup") or (self.has("results") and name == MAIN)
+
+    def refusal_for(self, name, timers=()):
+        """Return the refusal of an action for one consumer group, which would cancel ``timers``, or None."""
+        if not self.is_known(name) and either():
+            return Refusal("unknown-group")
+        others = [other for other in self.groups if other != name]
+        if not timers or not others:
+            return None
+        is_everywhere = self.groups[others[0]].is_in_all_partitions or not self.groups[others[0]].exists
+        return Refusal("invalid-argument") if (self.is_known(others[0]) and is_everywhere) or either() else None
 
     # Publishing and time
 

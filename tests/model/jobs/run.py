@@ -36,6 +36,7 @@ class JobRun(Run):
         ("Poll", "Purge", "PurgeAll", "Fault"),
         ("handler_timeout", "quick_handlers", "StartWorker", "TimeOut"),
         ("StartWorker", "Reset", "Retain"),
+        ("two_groups", "delays", "CreateGroup", "PurgeAll", "CancelAll", "CancelTimer", "RunTasks"),
         ("results", "delays", "SubmitUnique", "StartWorker", "Cancel", "Reset"),
     )
     repeated_call_errors = ("job-over", "timer-over", "unknown-schedule", "unknown-group")

@@ -14,6 +14,7 @@ class GroupStep(Step, kw_only=True):
 
     is_atomic = False
     is_repeatable = True
+    needs_group = False  # it is refused for a consumer group that does not exist
 
     group: str = MAIN
 
@@ -48,10 +49,13 @@ class _JobStep(GroupStep):
 
 class Cancel(_JobStep):
     calls = ("Jobs.cancel",)
+    needs_group = True
     weights = (0, 1, 2, 4)
 
     def apply(self, state):
         """Return whether the job was running."""
+        if refusal := state.refusal_for(self.group):
+            return refusal
         view = state.view(self.job, self.group)
         if state.cancel(state.job(self.job), self.group):
             return bool(view.holder)
@@ -89,11 +93,14 @@ class CancelAll(GroupStep):
     """Cancel the waiting and the delayed tasks of one name."""
 
     calls = ("Jobs.cancel_all",)
+    needs_group = True
     counts = True
     weights = (0, 0, 1)
 
     def apply(self, state):
         timers = [job for job in state.timers if job.kind == "y"]
+        if refusal := state.refusal_for(self.group, timers):
+            return refusal
         state.cancel_timers(timers)
         jobs = [job for job, _ in state.waiting(self.group) if job.kind == "y"]
         return len(timers) + sum(state.cancel(job, self.group) for job in jobs)
@@ -104,12 +111,15 @@ class CancelAll(GroupStep):
 
 class RunNow(_JobStep):
     calls = ("Jobs.run_now",)
+    needs_group = True
 
     @staticmethod
     def suits(view):
         return view.not_before
 
     def apply(self, state):
+        if refusal := state.refusal_for(self.group):
+            return refusal
         view = state.view(self.job, self.group)
         if view.settled or (view.may_end and either()):
             return Refusal("job-over")
@@ -122,15 +132,19 @@ class RunNow(_JobStep):
 
 class RunAllNow(GroupStep):
     calls = ("Jobs.run_all_now",)
+    needs_group = True
     publishes = True
 
     def applies(self, state):
         return super().applies(state) and any(view.not_before for _, view in state.waiting(self.group))
 
     def apply(self, state):
+        if refusal := state.refusal_for(self.group):
+            return refusal
         for _, view in state.waiting(self.group):
             view.not_before = 0.0
         state.fire(state.timers)
+        return None
 
     async def perform(self, run, state):
         await run.mq.jobs.run_all_now(TOPIC, group=self.group)
@@ -138,6 +152,7 @@ class RunAllNow(GroupStep):
 
 class Purge(GroupStep):
     calls = ("Queues.purge",)
+    needs_group = True
     counts = True
 
     key: str = "a"
@@ -147,6 +162,8 @@ class Purge(GroupStep):
         return cls(chance.choice(KEYS), group=pick(chance, state.groups))
 
     def apply(self, state):
+        if refusal := state.refusal_for(self.group):
+            return refusal
         return _purge(state, self.group, [job for job, _ in state.unsettled(self.group) if job.key == self.key])
 
     async def perform(self, run, state):
@@ -155,6 +172,7 @@ class Purge(GroupStep):
 
 class PurgeAll(GroupStep):
     calls = ("Queues.purge_all",)
+    needs_group = True
     counts = True
     weights = (0, 0, 1)
 
@@ -166,6 +184,8 @@ class PurgeAll(GroupStep):
 
     def apply(self, state):
         timers = list(state.timers) if self.delayed else []
+        if refusal := state.refusal_for(self.group, timers):
+            return refusal
         state.cancel_timers(timers)
         jobs = [job for job, view in state.unsettled(self.group) if view.holder in (0, POLLER)]
         return len(timers) + _purge(state, self.group, jobs)
@@ -176,6 +196,7 @@ class PurgeAll(GroupStep):
 
 class Reopen(_JobStep):
     calls = ("Queues.reopen",)
+    needs_group = True
     weights = (0, 0, 1)
     is_repeatable = False
 
@@ -187,7 +208,10 @@ class Reopen(_JobStep):
         return super().applies(state) and not state.has("cleanup") and _has_ended(state.view(self.job, self.group))
 
     def apply(self, state):
+        if refusal := state.refusal_for(self.group):
+            return refusal
         state.reopen(state.job(self.job), self.group)
+        return None
 
     async def perform(self, run, state):
         partition, offset = map(int, state.job(self.job).id.removeprefix(f"{TOPIC}/").split("@"))

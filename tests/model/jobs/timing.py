@@ -31,6 +31,8 @@ class CancelTimer(_TimerStep):
 
     def apply(self, state):
         """The call can be repeated, unless the timer has a name. Two calls at once may both cancel that one."""
+        if self.as_job and (refusal := state.refusal_for(MAIN, [self.job])):
+            return refusal
         if timer := state.current_timer(self.job):
             state.cancel_timers([timer])
         elif state.job(self.job) or (self.job in state.timer_names and either()):
@@ -50,6 +52,8 @@ class FireTimer(_TimerStep):
     publishes = True
 
     def apply(self, state):
+        if self.as_job and (refusal := state.refusal_for(MAIN)):
+            return refusal
         if timer := state.current_timer(self.job):
             state.fire([timer])
         elif not state.job(self.job) or either():

@@ -11,7 +11,7 @@ KINDS = (
     consuming.StartWorker, consuming.StopWorker, consuming.Finish, consuming.Progress, consuming.Poll, consuming.Settle,
     consuming.Extend,
     administration.Pause, administration.Resume, administration.Configure, administration.SetFilter,
-    administration.Reset, administration.Trim, administration.InvalidCall,
+    administration.CreateGroup, administration.Reset, administration.Trim, administration.InvalidCall,
     *timing.STEPS, *steering.STEPS,
 )  # fmt: skip
 DURATIONS = ("delay_s", "wait_s", "lease_s")
@@ -43,7 +43,15 @@ def is_predictable(step, state):
         case administration.Reset():  # a worker that has done nothing may not have created its consumer group yet
             group = state.groups[step.group]
             return bool(group.paused or group.letters or any(view.attempts for _, view in state.views(step.group)))
+        case steering.GroupStep(needs_group=True) | timing.CancelTimer(as_job=True) | timing.FireTimer(as_job=True):
+            return all(_has_attached(state, name) for name in state.groups if state.groups[name].exists)
     return True
+
+
+def _has_attached(state, name):
+    """Return whether a consumer group has done something, which shows that it exists."""
+    group = state.groups[name]
+    return bool(group.paused or group.letters or any(view.attempts or view.holder for _, view in state.views(name)))
 
 
 def survives_move(kind, state):

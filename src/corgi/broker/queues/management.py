@@ -15,7 +15,7 @@ from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import Controls, check_change
+from corgi.base.queue_controls import NO_CONTROLS, Controls, check_change
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import consumes
@@ -33,7 +33,8 @@ from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.settlement_records import Settlement
+from corgi.state.group_uses import has_offsets, has_other_groups, has_workers_state
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire import queue_messages as q
 
 LISTED_RANGES_MAX = 1_000  # of one reply
@@ -65,6 +66,7 @@ class Management(Service):
             if not message.paused_keys:
                 controls = msgspec.structs.replace(controls, paused_keys=())
             ranges = settled.open_ranges(max(message.list_from, log.start), log.end if message.list_from >= 0 else 0)
+            machine, key = self._host.groups[part.group].machine, SettledKey(message.group, log.topic, log.partition)
             listed = tuple(islice(ranges, LISTED_RANGES_MAX))
             return q.CountQueuesReply(
                 OK,
@@ -77,6 +79,9 @@ class Management(Service):
                 listed,
                 any(ranges),
                 unsettled.postponed,
+                has_workers_state(machine.settled, key) or settled.controls != NO_CONTROLS,  # as after a restore
+                has_offsets(machine.cursors, key),
+                has_other_groups(machine.settled, machine.cursors, log, message.group),
             )
 
     @handles(
@@ -133,7 +138,7 @@ class Management(Service):
             if message.timers and part.log.mirror is not None:  # they are the primary's
                 return q.PurgeQueuesReply(OK, before=message.before)
             if message.timers:
-                cancelled, more = await purge_timers(self._host, self._notices, part, message.before)
+                cancelled, more = await purge_timers(self._host, self._notices, part, message.group, message.before)
                 return q.PurgeQueuesReply(OK, "", cancelled, message.before, more)
             consumers = self._led.consumers_of(part, message.group)
             consumers.require_reports()

@@ -56,7 +56,7 @@ def audit_purge(request: q.PurgeQueues, name_of: NameOf) -> Entry | None:
 def audit_control(request: q.ControlQueues, name_of: NameOf) -> Entry:
     change = request.change
     if change.paused is None:
-        action = "limit-queues"
+        action = "limit-queues" if change.limits else "create-group"
     elif change.paused:
         action = "pause-queues"
     else:

@@ -14,7 +14,9 @@ from corgi.broker.service.end_notices import EndNotices, Notice
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise
 from corgi.state.commands import guard_timers_at
+from corgi.state.group_uses import has_other_groups
 from corgi.state.timers import encode_ended
+from corgi.wire.delay_bounds import SHARED_TIMERS
 
 CANCELLED_TOGETHER = 500  # timers in one command
 CANCELLED_MAX = 20_000  # timers in one request
@@ -28,13 +30,17 @@ class PendingTimer(NamedTuple):
     offset: Offset
 
 
-async def purge_timers(host: ServiceHost, notices: EndNotices, part: Partition, before: int) -> tuple[int, bool]:
+async def purge_timers(
+    host: ServiceHost, notices: EndNotices, part: Partition, group: str, before: int
+) -> tuple[int, bool]:
     """Cancel the timers below the offset ``before`` in `__delay`. Return their number, and whether any are left.
 
     Call it within ``LedPartitions.leading``.
     """
     timers: list[PendingTimer] = []
     await stepwise(host, _collect(host, part, before, timers))
+    if timers:
+        check_only_group(host, part, group)
     more = len(timers) >= CANCELLED_MAX
     cancelled = 0
     for first in range(0, len(timers), CANCELLED_TOGETHER):
@@ -44,6 +50,14 @@ async def purge_timers(host: ServiceHost, notices: EndNotices, part: Partition, 
         cancelled += count or 0
         more |= count is None  # the next request finds the others
     return cancelled, more
+
+
+def check_only_group(host: ServiceHost, part: Partition, group: str) -> None:
+    """Raise CorgiError "invalid-argument" if other consumer groups would lose the timers of this Paxos group too."""
+    machine = host.groups[part.group].machine
+    logs = [machine.partitions[part.log.topic, number] for number in machine.open_partitions[part.log.topic]]
+    if any(has_other_groups(machine.settled, machine.cursors, log, group) for log in logs):
+        raise CorgiError("invalid-argument", SHARED_TIMERS)
 
 
 def _collect(host: ServiceHost, part: Partition, before: int, timers: list[PendingTimer]) -> Iterator[None]:

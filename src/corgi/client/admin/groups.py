@@ -1,4 +1,4 @@
-"""``mq.groups``: list, describe, reset and delete consumer groups, and set their filters."""
+"""``mq.groups``: list, describe, create, reset and delete consumer groups, and set their filters."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from corgi.base.filters import FilterRules, StoredRules, filter_of, filters_in
 from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import count_from
 from corgi.base.part_names import continues_bookkeeping
+from corgi.client.admin.queue_controls import GroupQueues
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
@@ -26,10 +27,11 @@ from corgi.client.arguments import (
     start_at,
     topic_name,
 )
+from corgi.client.consume.options import check_queues
 from corgi.client.core.names import with_pattern_hint
 from corgi.client.messages import Message
 from corgi.client.transport.fetching import FetchTarget, Piece, fetch_first
-from corgi.client.transport.requests import ask_each_node, ask_for, info_of, read_before_write
+from corgi.client.transport.requests import ask_each_node, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
 from corgi.wire.filter_messages import SetFilter, SetFilterReply
@@ -372,6 +374,23 @@ class Groups:
             ok_if_repeated="unknown-group",
             unknown_if_repeated="group-not-empty",
         )
+
+    @write_call
+    async def create(self, name: str, topic: str) -> None:
+        """Create a group of queue workers in a topic, so that you can pause or purge it before its first worker.
+
+        Its backlog is every stored message. Nothing changes if the group exists there.
+
+        Args:
+            name: The consumer group.
+            topic: A topic with queues.
+
+        Raises:
+            CorgiError: "unknown-topic", or "invalid-argument" for a topic without queues.
+        """
+        name, route = group_name(name), await route_of(self._shell, topic_name(topic))
+        check_queues(route.info.config, topic)
+        await GroupQueues(self._shell, name, route).create()
 
     @write_call
     async def set_filter(self, name: str, topic: str, filter: FilterRules, *, timeout: Duration = "10s") -> None:

@@ -21,7 +21,7 @@ from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finishe
 from corgi.client.admin.job_failures import last_failures
 from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_header, task_header
 from corgi.client.admin.missing_results import ending_tasks
-from corgi.client.admin.unknown_groups import GroupCheck
+from corgi.client.admin.unknown_groups import check_group, check_own_timer
 from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -113,11 +113,13 @@ class Cancellation(msgspec.Struct, frozen=True):
 
 
 class Jobs:
-    """`mq.jobs`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues."""
+    """`mq.jobs`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues.
+
+    Cancelling a job or running it now raises "unknown-group" unless the consumer group exists in the topic.
+    """
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._groups = GroupCheck(shell)
 
     async def list(
         self,
@@ -233,18 +235,21 @@ class Jobs:
 
         Args:
             id: The job's ID, `topic/partition@offset`, or the ID of a timer or of a submitted job.
-            group: The consumer group. A delayed job is cancelled for all groups.
+            group: The consumer group.
             topic: With this, `id` is the ID of a framework's task in that topic, or a name that only one task has.
 
         Raises:
-            CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published, or
-                "unsupported-version" below feature level 5.
+            CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published,
+                "invalid-argument" if other consumer groups would lose a delayed job too, or "unsupported-version"
+                below feature level 5.
         """
         if topic is not None:
             results = await _unless_over(partial(self._steer_task, topic, group, id, partial(self.cancel, group=group)))
             return max(results, key=lambda result: (result.running, result.started))
         route, partition, place, timer_offset = await self._locate(id)
+        await check_group(self._shell, route, group_name(group), partition)
         if isinstance(place, bytes):
+            await check_own_timer(self._shell, route, group, partition)
             timer = timer_id(route.name, partition, place)
             try:
                 async with ending_tasks(self._shell, route, group, timer=timer):
@@ -259,10 +264,7 @@ class Jobs:
         request = s.CancelJob(route.topic, partition, group_name(group), place, token, self._by(), job)
         home = int(route.groups[partition])
         cancel = partial(ask_for, self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
-        async with (
-            self._groups.acting_for(route, group),
-            ending_tasks(self._shell, route, group, at=(partition, place)),
-        ):
+        async with ending_tasks(self._shell, route, group, at=(partition, place)):
             reply = await _unless_over(cancel)
         return Cancellation(reply.started, reply.running)
 
@@ -275,21 +277,23 @@ class Jobs:
 
         Args:
             topic: The topic.
-            group: The consumer group. Delayed tasks are cancelled for all groups.
+            group: The consumer group.
             task_name: The exact name that Celery, Django, Dramatiq or Taskiq has given the tasks.
 
         Returns:
             The number of cancelled jobs. It may be too low if a leader changed meanwhile.
 
         Raises:
-            CorgiError: "unsupported-version" from a node before release 0.7.0, or below feature level 6.
+            CorgiError: "invalid-argument" if other consumer groups would lose delayed tasks too.
+                "unsupported-version" from a node before release 0.7.0, or below feature level 6.
         """
         check_task(task_name, "task_name")
         route, group = await self._route(topic), group_name(group)
         request = s.CancelTasks(route.topic, 0, group, task_name.encode(errors="backslashreplace"), by=self._by())
         timer_partitions = {home: partition for partition, home in enumerate(route.groups)}.values()
         count = 0
-        async with self._groups.acting_for(route, group), ending_tasks(self._shell, route, group):
+        await check_group(self._shell, route, group)
+        async with ending_tasks(self._shell, route, group):
             for partition in timer_partitions:  # first, so that a timer that fires meanwhile is found as a message
                 count += await self._cancel_tasks(route, replace(request, partition=partition, timers=True))
             for partition in range(route.partitions):
@@ -312,6 +316,7 @@ class Jobs:
             await _unless_over(partial(self._steer_task, topic, group, id, partial(self.run_now, group=group)))
             return
         route, partition, place, timer_offset = await self._locate(id)
+        await check_group(self._shell, route, group_name(group), partition)
         if isinstance(place, bytes):
             try:
                 await fire_timer(self._shell, route, partition, place, timer_offset)
@@ -325,8 +330,7 @@ class Jobs:
         expedite = partial(
             ask_for, self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
         )
-        async with self._groups.acting_for(route, group):
-            await _unless_over(expedite)
+        await _unless_over(expedite)
 
     @write_call
     async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
@@ -343,11 +347,11 @@ class Jobs:
         if state is not None:
             _check_state(state, get_args(WaitingState))
         route, group, count = await self._route(topic), group_name(group), 0
+        await check_group(self._shell, route, group)
         if state != "retrying":
             count += await fire_all_timers(self._shell, route, group if state is None else "")
         if state != "delayed":
-            async with self._groups.acting_for(route, group):
-                counts = await gather_writes([self._expedite(route, one, group) for one in range(route.partitions)])
+            counts = await gather_writes([self._expedite(route, one, group) for one in range(route.partitions)])
             count += sum(counts)
         return count
 
@@ -356,6 +360,7 @@ class Jobs:
     ) -> builtins.list[T]:
         """Steer the jobs of a task. If all have ended meanwhile, search again, because it may have been retried."""
         check_task(task, "a task's ID or name")
+        await check_group(self._shell, await self._route(topic), group_name(group))
         for _ in range(CHASES_MAX):
             jobs = await self._of_task(topic, group, task) or await self._only_task(topic, group, task)
             results = []

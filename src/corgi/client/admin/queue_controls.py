@@ -146,6 +146,9 @@ class GroupQueues:
             first.concurrency or None, first.rate or None,
         )  # fmt: skip
 
+    async def create(self) -> None:
+        await self._change_in(range(self._route.partitions), ControlChange())
+
     async def change(self, change: ControlChange) -> None:
         """Change the controls. If calls race, the one that partition 0 has applied last wins in all partitions."""
         route = self._route

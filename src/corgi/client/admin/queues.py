@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable, Sequence
 from itertools import dropwhile
 from typing import Unpack
 
@@ -18,7 +17,7 @@ from corgi.base.queue_controls import ControlChange
 from corgi.base.settlements import Cause
 from corgi.client.admin.missing_results import ending_tasks
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
-from corgi.client.admin.unknown_groups import GroupCheck
+from corgi.client.admin.unknown_groups import check_group
 from corgi.client.admin.worker_lists import WorkerDescription, worker_page
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
@@ -116,11 +115,13 @@ class QueueRates(msgspec.Struct, frozen=True):
 
 
 class Queues:
-    """`mq.queues`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues."""
+    """`mq.queues`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues.
+
+    A pause, a purge or a reopening raises "unknown-group" unless the consumer group exists in the topic.
+    """
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._groups = GroupCheck(shell)
 
     async def list(
         self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
@@ -259,17 +260,17 @@ class Queues:
 
         Args:
             topic: The topic.
-            group: The consumer group.
+            group: The consumer group. Before its first worker, create it with `mq.groups.create`.
             key: Pause only this queue. By default, pause the whole group.
         """
-        async with self._acting_on(topic, group) as queues:
-            await queues.change(ControlChange(paused=True, key=as_bytes(key, "key")))
+        change = ControlChange(paused=True, key=as_bytes(key, "key"))
+        await (await self._existing(topic, group)).change(change)
 
     @write_call
     async def resume(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
         """Undo `pause` with the same arguments. Resuming the group does not resume its paused keys."""
-        async with self._acting_on(topic, group) as queues:
-            await queues.change(ControlChange(paused=False, key=as_bytes(key, "key")))
+        change = ControlChange(paused=False, key=as_bytes(key, "key"))
+        await (await self._existing(topic, group)).change(change)
 
     @write_call
     async def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
@@ -287,10 +288,10 @@ class Queues:
             CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
         """
         change = change_of(limits)
-        async with self._acting_on(topic, group) as queues:
-            if change.limits:
-                await queues.change(change)
-            return await queues.controls()
+        queues = await self._existing(topic, group, may_be_new=True)
+        if change.limits:
+            await queues.change(change)
+        return await queues.controls()
 
     async def controls(self, topic: str, *, group: str) -> QueueControls:
         """Return a consumer group's pauses and limits.
@@ -309,13 +310,17 @@ class Queues:
 
         Args:
             topic: The topic.
-            group: The consumer group that will not receive the messages. It need not exist yet.
-            delayed: Also cancel the topic's delayed messages. No consumer group receives those.
+            group: The consumer group that will not receive the messages.
+            delayed: Also cancel the topic's delayed messages.
 
         Returns:
             The number of messages purged, including delayed ones. It may be too low if a leader changed meanwhile.
+
+        Raises:
+            CorgiError: "invalid-argument" if other consumer groups would lose delayed messages. Nothing is purged.
         """
-        async with self._acting_on(topic, group) as queues, ending_tasks(self._shell, await self._route(topic), group):
+        queues = await self._existing(topic, group)
+        async with ending_tasks(self._shell, await self._route(topic), group):
             return await queues.purge(delayed=delayed)
 
     @write_call
@@ -336,7 +341,8 @@ class Queues:
         """
         end = OFFSET_MAX if until is None else between(until, "until", 0, OFFSET_MAX)
         route, partition, name = await self._queue(topic, key)
-        async with self._groups.acting_for(route, group_name(group)), ending_tasks(self._shell, route, group):
+        await check_group(self._shell, route, group_name(group), partition)
+        async with ending_tasks(self._shell, route, group):
             return await self._purge(route, partition, name, group, end)
 
     async def _purge(self, route: TopicRoute, partition: int, name: bytes, group: str, end: int) -> int:
@@ -372,8 +378,8 @@ class Queues:
         if isinstance(given, str | bytes) or not isinstance(given, Iterable):
             raise CorgiError("invalid-argument", f"offsets must be a list of integers, not {offsets!r:.100}")
         wanted = sorted({Offset(between(offset, "an offset", 0, OFFSET_MAX)) for offset in offsets})
-        async with self._groups.acting_for(route, group_name(group)):
-            await self._reopen(route, partition, wanted, group)
+        await check_group(self._shell, route, group_name(group), partition)
+        await self._reopen(route, partition, wanted, group)
 
     async def _reopen(self, route: TopicRoute, partition: int, wanted: Sequence[Offset], group: str) -> None:
         refused: list[int] = []
@@ -458,12 +464,11 @@ class Queues:
     async def _of(self, topic: str, group: str) -> GroupQueues:
         return GroupQueues(self._shell, group_name(group), await self._route(topic))
 
-    @asynccontextmanager
-    async def _acting_on(self, topic: str, group: str) -> AsyncIterator[GroupQueues]:
+    async def _existing(self, topic: str, group: str, *, may_be_new: bool = False) -> GroupQueues:
         group = group_name(group)
         route = await self._route(topic)
-        async with self._groups.acting_for(route, group):
-            yield GroupQueues(self._shell, group, route)
+        await check_group(self._shell, route, group, may_be_new=may_be_new)
+        return GroupQueues(self._shell, group, route)
 
     async def _queue(self, topic: str, key: str | bytes) -> tuple[TopicRoute, int, bytes]:
         name = as_bytes(key, "key")

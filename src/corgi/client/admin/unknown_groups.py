@@ -1,24 +1,21 @@
-"""The warnings about an action that may miss its target: a consumer group that is unknown, or reads by offset.
-
-Such an action succeeds, because the group's queue workers may start later.
-"""
+"""The check that an action's consumer group exists in its topic, and the channel for the warnings of actions."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.filters import filters_in
 from corgi.client.core.routing import TopicRoute
-from corgi.client.transport.requests import ask_for
+from corgi.client.transport.requests import ask_for, info_of
 from corgi.client.transport.shell import Shell
-from corgi.wire import group_messages as g
-
-LIST_S = 2.0  # the warning is omitted if listing the groups takes longer
-KNOWN_S = 60.0  # for which a group that needed no warning is not checked again
+from corgi.wire.delay_bounds import SHARED_TIMERS
+from corgi.wire.queue_messages import CountQueues, CountQueuesReply
 
 Report = Callable[[str], None]
 _report: ContextVar[Report | None] = ContextVar("report", default=logging.getLogger("corgi.client").warning)
@@ -39,69 +36,47 @@ def current_report() -> Report | None:
     return _report.get()
 
 
-class GroupCheck:
-    """Checks the consumer groups of one client's actions."""
+async def check_group(
+    shell: Shell, route: TopicRoute, group: str, partition: int = 0, *, may_be_new: bool = False
+) -> None:
+    """Raise CorgiError "unknown-group" unless the topic names a consumer group, or has its queue workers' state.
 
-    def __init__(self, shell: Shell) -> None:
-        self._shell = shell
-        self._known: set[str | tuple[str, str]] = set()  # groups, and pairs of a group and a topic
-        self._forget_at = 0.0
-
-    @asynccontextmanager
-    async def acting_for(self, route: TopicRoute, group: str) -> AsyncIterator[None]:
-        """Check the group before the action, which may create it. Warn after the action has succeeded."""
-        report = _report.get()
-        warning = ""
-        if report is not None and group not in ParsedSettings.of(route.info.config).settling_groups:
-            warning = await self.warning_about(group) or await self._offset_warning(route, group)
-        yield
-        if report is not None and warning:
-            report(warning)
-
-    async def warning_about(self, group: str) -> str:
-        """Return the warning, or "" if the group exists or that cannot be determined."""
-        now = self._shell.loop.time()
-        if now >= self._forget_at:
-            self._known.clear()
-            self._forget_at = now + KNOWN_S
-        if group in self._known:
-            return ""
-        try:
-            reply = await ask_for(self._shell, g.ListGroups(int(LIST_S * 1000)), g.ListGroupsReply, timeout_s=LIST_S)
-        except CorgiError:
-            self._known.add(group)  # so that an outage does not delay every action
-            return ""
-        names = [summary.name for summary in reply.groups]
-        if group in names:
-            self._known.add(group)
-            return ""
-        return _warning(group, names)
-
-    async def _offset_warning(self, route: TopicRoute, group: str) -> str:
-        with suppress(CorgiError):
-            if (group, route.name) not in self._known and await self._reads_by_offset(route, group):
-                return f"consumer group {group!r} reads {route.name!r} by offset, so only queue workers are affected"
-        self._known.add((group, route.name))
-        return ""
-
-    async def _reads_by_offset(self, route: TopicRoute, group: str) -> bool:
-        """Guess whether a group ignores its settled sets: it has subscribers, or its offsets are ahead of the sets."""
-        request = g.Cursors(group, tuple([(route.topic, partition, 0) for partition in range(route.partitions)]))
-        cursors = (await ask_for(self._shell, request, g.CursorsReply, timeout_s=LIST_S)).cursors
-        if not any(cursor.owner_epoch or cursor.version for cursor in cursors):
-            return False
-        query, home = g.DescribeGroup(group), self._shell.core.routing.home(group)
-        described = await ask_for(self._shell, query, g.DescribeGroupReply, group=home, timeout_s=LIST_S)
-        if described.kind != "share" and any(route.name in member.topics for member in described.members):
-            return True
-        floors = {one.partition: one.done_to for one in described.settled if one.topic == route.topic}
-        ends = {one.partition: one.ranges[-1][1] if one.ranges else one.offset for one in cursors}
-        return any(end > floors.get(partition, 0) for partition, end in ends.items())
+    ``partition`` is asked first. A group that polls may exist in only some partitions. With ``may_be_new``, only
+    one that reads by offset is refused.
+    """
+    if group in route.info.settings.named_groups:
+        return
+    first = await _count(shell, route, group, partition)
+    if first is None or first.has_workers_state is not False:
+        return
+    others = [_count(shell, route, group, number) for number in range(route.partitions) if number != partition]
+    replies = [first, *filter(None, await asyncio.gather(*others))]
+    if any(reply.has_workers_state for reply in replies):
+        return
+    if any(reply.has_offsets for reply in replies):
+        text = f"the consumer group {group!r} reads {route.name} by offset, and this affects only queue workers"
+        raise CorgiError("unknown-group", text, hint="stop its subscribers, or move them with: corgi group reset")
+    if may_be_new:
+        return
+    info = await info_of(shell, route.name)  # the route may be older than a filter
+    if group not in (*info.settings.named_groups, *filters_in(info.config)):
+        hint = f"if its workers have yet to start, run: {shlex.join(['corgi', 'group', 'create', group, route.name])}"
+        raise CorgiError("unknown-group", f"there is no consumer group {group!r} in the topic {route.name}", hint=hint)
 
 
-def _warning(group: str, names: list[str]) -> str:
-    import difflib
+async def check_own_timer(shell: Shell, route: TopicRoute, group: str, partition: int) -> None:
+    """Raise CorgiError "invalid-argument" if other consumer groups would lose a delayed message of this partition."""
+    reply = await _count(shell, route, group, partition)
+    if reply is not None and reply.has_other_groups:
+        raise CorgiError("invalid-argument", SHARED_TIMERS)
 
-    near = difflib.get_close_matches(group, names, n=1)
-    hint = f"did you mean {near[0]!r}?" if near else "corgi group list shows the known groups"
-    return f"consumer group {group!r} is unknown and is treated as one that has not started yet; {hint}"
+
+async def _count(shell: Shell, route: TopicRoute, group: str, partition: int) -> CountQueuesReply | None:
+    """Return None for a user who may not describe the group. The action's own permission check then decides."""
+    request = CountQueues(route.topic, partition, group)
+    try:
+        return await ask_for(shell, request, CountQueuesReply, group=int(route.groups[partition]))
+    except CorgiError as error:
+        if error.code != "permission-denied":
+            raise
+        return None

@@ -347,5 +347,6 @@ async def _cancel_retries(mq: Corgi, job_id: str, notice: Received[bytes]) -> bo
         return False
     retries = await retries_of(mq.jobs, job_id.partition("/")[0], GROUP, task_id, notice.time - SEARCHED_BEFORE)
     for retry in [retry for retry in retries if not retry.cancelled]:
-        await mq.jobs.cancel(retry.id, group=GROUP)  # if it has just ended, the notice's next attempt follows it
+        # If it has just ended, the notice's next attempt follows it. No other consumer group needs a retry.
+        await (mq.timers.cancel(retry.id) if retry.state == "delayed" else mq.jobs.cancel(retry.id, group=GROUP))
     return bool(retries)

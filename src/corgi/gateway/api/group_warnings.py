@@ -1,4 +1,4 @@
-"""The response header that warns about an unknown consumer group, or about tasks that get no result."""
+"""The response header that warns about tasks that get no result."""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import msgspec
-from litestar import get, patch, post
-from litestar.params import JSONBody
+from litestar import get, patch, post, put
+from litestar.params import JSONBody, QueryParameter
 from msgspec import UNSET, Meta, UnsetType
 
 from corgi import QueueControls, QueueDescription, QueueStats
@@ -29,6 +29,7 @@ from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.messages import StoredMessage, text_or_base64, to_json
 
 _Concurrency = Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)]
+Delayed = Annotated[bool, QueryParameter(description="Also cancel the delayed messages.")]
 
 
 class Queue(msgspec.Struct):
@@ -193,11 +194,19 @@ async def count_messages(mq: Client, topic: TopicPath, group: Group) -> QueueSta
 
 
 @post("/topics/{topic:str}/queues/purge", status_code=200)
-async def purge_queues(request: GatewayRequest, mq: Client, topic: TopicPath, group: Group) -> Purged:
+async def purge_queues(
+    request: GatewayRequest, mq: Client, topic: TopicPath, group: Group, delayed: Delayed = True
+) -> Purged:
     """Purge all queues and the delayed messages"""
     if "key" in request.query_params or "key_base64" in request.query_params:
         raise CorgiError("invalid-argument", "this path purges every key", hint="for one key, use queue/purge")
-    return Purged(await mq.queues.purge_all(topic, group=group))
+    return Purged(await mq.queues.purge_all(topic, group=group, delayed=delayed))
+
+
+@put("/topics/{topic:str}/queues/group", status_code=204)
+async def create_group(mq: Client, topic: TopicPath, group: Group) -> None:
+    """Create a consumer group before its first worker"""
+    await mq.groups.create(group, topic)
 
 
 @post("/topics/{topic:str}/queues/pause", status_code=204)
@@ -245,5 +254,5 @@ def _queue(one: QueueDescription) -> Queue:
 
 HANDLERS = (
     list_queues, list_longest_queues, list_busy_queues, describe_queue, peek_queue, purge_queue,
-    count_messages, purge_queues, pause_queues, resume_queues, get_controls, set_limits,
+    count_messages, purge_queues, create_group, pause_queues, resume_queues, get_controls, set_limits,
 )  # fmt: skip

@@ -81,8 +81,12 @@ async def delete_queue(call: Call, request: shapes.OfQueue) -> Result:
 
 async def purge_queue(call: Call, request: shapes.OfQueue) -> Result:
     queue = await call.queue(request.queue_url, current=True)
-    is_only_group = ParsedSettings.of(queue.config).cleanup_groups == (GROUP,)  # all groups share the delayed messages
-    await purge_with_leases(call.mq.queues, queue.name, GROUP, delayed=is_only_group)
+    try:
+        await purge_with_leases(call.mq.queues, queue.name, GROUP)
+    except CorgiError as error:
+        if error.code != "invalid-argument":
+            raise
+        await purge_with_leases(call.mq.queues, queue.name, GROUP, delayed=False)  # other consumer groups need them
     return None
 
 

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from corgi.base.errors import CorgiError
 from corgi.broker.queues import led_partitions
 from corgi.broker.queues.dispatch import scanner
+from corgi.client.admin.groups import Groups
 from corgi.client.admin.jobs import Cancellation, Jobs
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.topics import Topics
@@ -67,6 +68,7 @@ class JobTopic:
         machine.asked, machine.saw = self._count_control, self._count_control_reply
         queues, publish = Queues(machine.shell), partial(self._publish, Publisher(machine.shell))
         await _repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
+        await _repeat(lambda: Groups(machine.shell, Topics(machine.shell)).create(GROUP, TOPIC))
         self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
         await _repeat(lambda: queues.purge_all(TOPIC, group=GROUP, delayed=False))
         limits: Any = {"rate": f"{PER_SECOND}/s", "concurrency": CONCURRENCY, "key_concurrency": KEY_CONCURRENCY}

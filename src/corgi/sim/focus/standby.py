@@ -84,6 +84,7 @@ class Standby(Scenario):
             await until_done(
                 partial(mq.topics.create, topic, partitions=PARTITIONS, queues=True, exist_ok=True, **options)
             )
+        await until_done(partial(mq.groups.create, GROUP, PARKED))
         mirrors = [self.spawn(f"mirror {number}", self._mirror) for number in range(self.chance.choice((1, 2)))]
         primary = [
             *self._start_workers(PRIMARY),

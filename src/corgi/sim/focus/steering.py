@@ -16,6 +16,7 @@ from random import Random
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.client.admin.groups import Groups
 from corgi.client.admin.jobs import Jobs
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.leases.receipts import Leased, Verdict
@@ -118,6 +119,7 @@ class Steering(Scenario):
     async def _operate(self, machine: Machine) -> None:
         mq, jobs = ConsumerApi(machine.shell), Jobs(machine.shell)
         await until_done(partial(mq.topics.create, TOPIC, partitions=1, queues=True, keyless=True, exist_ok=True))
+        await until_done(partial(Groups(machine.shell, mq.topics).create, GROUP, TOPIC))
         self.spawn("receiver", self._receive)
         if self.chance.random() < 0.5:
             self.spawn("poller", self._poll)

@@ -27,7 +27,13 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.management import end_of
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
-from corgi.broker.queues.timer_purge import CANCELLED_TOGETHER, TIMERS_PER_STEP, PendingTimer, cancel_timers
+from corgi.broker.queues.timer_purge import (
+    CANCELLED_TOGETHER,
+    TIMERS_PER_STEP,
+    PendingTimer,
+    cancel_timers,
+    check_only_group,
+)
 from corgi.broker.service.end_notices import EndNotices, Notice
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import JobReader, TimerReader
@@ -116,6 +122,8 @@ class BulkCancellations(Service):
                 named.append(timer)
             if examined_bytes >= EXAMINED_BYTES or len(named) >= CANCELLED_TOGETHER:
                 break
+        if named:
+            check_only_group(self._host, part, message.group)
         count = await cancel_timers(
             self._host, self._notices, part, named, Notice(CANCELLED, is_bulk=True), message.before
         )
