@@ -38,7 +38,7 @@ def test_http_answers_503_with_retry_after(site: Site, impatient: str) -> None:
     fill(site, "http")
     with httpx.Client(base_url=impatient, timeout=PATIENCE_S, trust_env=False, verify=False) as http:
         response = eventually_sync(refusal)
-    assert problem(response) == (503, "overloaded")
+    assert problem(response) == (503, "topic-full")
     assert response.headers["retry-after"] == "1"
 
 

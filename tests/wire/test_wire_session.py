@@ -14,6 +14,7 @@ from corgi.wire.client_session import Answer, CallerSession
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import Request, ServerSession
+from corgi.wire.spool_messages import SpoolReply
 
 CLUSTER = bytes(range(16))
 BATCH = b"b" * 61
@@ -123,6 +124,17 @@ def test_a_limit_is_named_to_clients_that_know_its_error(version: int, told: str
     _, *answers = pair.down()
     assert [BY_NUMBER[answer.message.error].code for answer in answers] == [told] * 2
     assert [answer.message.message for answer in answers] == ["a group has at most 1000 members"] * 2
+
+
+@pytest.mark.parametrize(("version", "code"), [(3, "overloaded"), (4, "topic-full")])
+def test_a_full_topic_is_named_to_clients_that_know_its_error(version: int, code: str) -> None:
+    pair = Pair(hello=False)
+    pair.server.request(frame_of(m.Hello(1, version)))
+    pair.server.reply(7, m.ErrorReply(BY_CODE["topic-full"].number, "full"))
+    pair.server.reply(8, SpoolReply(((0, 5, 1), (BY_CODE["topic-full"].number, -1, -1))))
+    _, refusal, spooled = pair.down()
+    assert refusal.message.error == BY_CODE[code].number
+    assert spooled.message.results == ((0, 5, 1), (BY_CODE[code].number, -1, -1))
 
 
 @pytest.mark.parametrize("cluster", ["00" * 16, "no hex"])

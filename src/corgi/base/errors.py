@@ -33,7 +33,7 @@ Code = Literal[
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
     "unknown-job", "too-many-steps", "invalid-step",
-    "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "store-moving",
+    "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "topic-full", "store-moving",
     "job-failed", "result-expired", "no-worker",
 ]  # fmt: skip
 
@@ -221,6 +221,8 @@ _ROWS: tuple[ErrorKind, ...] = (
               "repair the object store (corgi store status), and take a new backup"),
     ErrorKind(163, "topic-frozen", False, "The topic is frozen, because a promotion has handed it over to another cluster.",
               "use the promoted cluster; if the promotion was abandoned, run: corgi mirror unfreeze"),
+    ErrorKind(164, "topic-full", True, "The topic has reached its max_bytes, and refuses new messages.",
+              "consume or delete messages, or raise the topic's max_bytes"),
     ErrorKind(170, "store-moving", False, "Objects are still in another location, because a move is unfinished or was cancelled.",
               "delete nothing yet; to start or watch the move, run: corgi store move LOCATION"),
     ErrorKind(185, "job-failed", False, "The job has ended without a result.", "the error's state says how; for the job's history, see: corgi trace JOB_ID"),
@@ -262,6 +264,7 @@ TRANSACTION_IN_PROGRESS = BY_CODE["transaction-in-progress"].number
 INVALID_RECORD = BY_CODE["invalid-record"].number
 TOPIC_MIRRORED = BY_CODE["topic-mirrored"].number
 TOPIC_FROZEN = BY_CODE["topic-frozen"].number
+TOPIC_FULL = BY_CODE["topic-full"].number
 MIRROR_CONFLICT = BY_CODE["mirror-conflict"].number
 MIRROR_FENCED = BY_CODE["mirror-fenced"].number
 

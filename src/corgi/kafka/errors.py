@@ -122,6 +122,7 @@ _MEANING = {
     "timeout": Code.REQUEST_TIMED_OUT,
     "overloaded": Code.REQUEST_TIMED_OUT,  # retried with the same sequence, and without new metadata
     "disk-full": Code.KAFKA_STORAGE_ERROR,
+    "topic-full": Code.KAFKA_STORAGE_ERROR,
     "recovering": Code.NOT_LEADER_OR_FOLLOWER,
     "unsettled": Code.REQUEST_TIMED_OUT,
     "record-damaged": Code.KAFKA_STORAGE_ERROR,  # retried while the node repairs it
@@ -149,7 +150,7 @@ _MEANING = {
 
 _TRANSIENT = (
     "no-quorum", "timeout", "overloaded", "disk-full", "unsettled", "transaction-in-progress", "not-leader",
-    "recovering",
+    "recovering", "topic-full",
 )  # fmt: skip
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.base.command import Buffer
-from corgi.base.errors import BY_CODE, LIMITS, OVERLOADED, CorgiError
+from corgi.base.errors import BY_CODE, LIMITS, OVERLOADED, TOPIC_FULL, CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.ports import Message
@@ -21,6 +21,7 @@ from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.messages import (
+    FULL_TOPICS_VERSION,
     LIMITS_VERSION,
     NATIVE_VERSION,
     Credit,
@@ -31,6 +32,7 @@ from corgi.wire.messages import (
     WireMessage,
 )
 from corgi.wire.outbox import Outbox
+from corgi.wire.spool_messages import SpoolReply
 
 VERSION_MIN = 1
 MESSAGE_CHARACTERS_MAX = 1000  # limit on error messages, which may quote client input
@@ -110,8 +112,8 @@ class ServerSession:
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         """Queue the response to request ``correlation``, or a push if it is 0."""
-        if self.version < LIMITS_VERSION and getattr(response, "error", 0) in LIMITS:
-            response = msgspec.structs.replace(response, error=OVERLOADED)  # type: ignore[type-var]
+        if self.version < FULL_TOPICS_VERSION:
+            response = _with_known_errors(response, self.version)
         size = 0
         for buffer in payload:
             size += len(buffer)
@@ -135,3 +137,14 @@ class ServerSession:
         self.version = version
         reply = HelloReply(version, self._cluster, self._node, FRAME_BYTES_MAX, self._software, self.incarnation)
         self.outbox.put(encode_frame(HelloReply.TYPE, reply, frame.correlation, 0))
+
+
+def _with_known_errors(response: Message, version: int) -> Message:
+    """Replace the errors that a client of this version would take for final with "overloaded", which it retries."""
+    if isinstance(response, SpoolReply):
+        results = [(OVERLOADED if error == TOPIC_FULL else error, *rest) for error, *rest in response.results]
+        return msgspec.structs.replace(response, results=tuple(results))
+    error = getattr(response, "error", 0)
+    if error == TOPIC_FULL or (version < LIMITS_VERSION and error in LIMITS):
+        return msgspec.structs.replace(response, error=OVERLOADED)  # type: ignore[type-var]
+    return response

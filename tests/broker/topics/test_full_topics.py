@@ -47,7 +47,7 @@ async def fill(mq, count=10, **options):
 async def refused(publishing):
     with pytest.raises(CorgiError, match="the topic 'full' is full") as caught:
         await publishing
-    assert (caught.value.code, caught.value.retryable) == ("overloaded", True)
+    assert (caught.value.code, caught.value.retryable) == ("topic-full", True)
     return caught.value
 
 

@@ -300,7 +300,7 @@ async def test_job_can_submit_to_its_own_full_queue(virtual_cluster):
     await crawl.submit(3, headers={"site": "a"})
     await (await app.client()).topics.alter("shop.crawl", max_bytes=1)
     await asyncio.sleep(5)
-    assert (await error_of(crawl.submit(0, timeout="2s"))).code == "overloaded"
+    assert (await error_of(crawl.submit(0, timeout="2s"))).code == "topic-full"
     assert (await app.run(until_idle=True)).handled == 4
 
 
@@ -315,7 +315,7 @@ async def test_job_can_submit_a_batch_to_its_own_full_queue(virtual_cluster):
     await crawl.submit(2)
     await (await app.client()).topics.alter("shop.crawl", max_bytes=1)
     await asyncio.sleep(5)
-    assert (await error_of(crawl.submit_batch([0]))).code == "overloaded"
+    assert (await error_of(crawl.submit_batch([0]))).code == "topic-full"
     assert (await app.run(until_idle=True)).handled == 7
 
 

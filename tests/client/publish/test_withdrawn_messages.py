@@ -77,7 +77,7 @@ async def test_full_topic_does_not_store_a_refused_message_later(virtual_cluster
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("t", partitions=1, max_bytes=2**20)
     outcome = await error_of(fill(mq))
-    assert (outcome.code, outcome.in_doubt) == ("overloaded", False)
+    assert (outcome.code, outcome.in_doubt) == ("topic-full", False)
     [end] = (await mq.topics.offsets("t")).values()
     await mq.topics.trim("t", {0: end})
     await asyncio.sleep(10)

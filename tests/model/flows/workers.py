@@ -12,7 +12,7 @@ from model.states import Mismatch
 
 APP = "flows"
 STALL_S = 25.0  # longer than a session, and than an ended flow is kept
-PASSING_ERRORS = ("disk-full", "overloaded")
+PASSING_ERRORS = ("disk-full", "overloaded", "topic-full")
 
 
 class Worker:

@@ -218,9 +218,9 @@ class PublishToLimitedTopic(Step):
         groups = [name for name, group in state.groups.items() if group.is_in_all_partitions]
         backlog = [(job, name, view.may_end) for name in groups for job, view in state.unsettled(name)]
         if state.timers or not all(ending for _, _, ending in backlog):
-            return Refusal("overloaded")
+            return Refusal("topic-full")
         if (backlog or len(groups) < len(state.groups)) and either():
-            return Refusal("overloaded")
+            return Refusal("topic-full")
         for job, name, ending in backlog:  # they were overdue, and must have ended
             state.settle(job, name, ending)
         state.add(Job(self.job, self.job, "a", stored_by=state.step_began + MEASURED_S))

@@ -416,8 +416,9 @@ class Produces(Service):
                 if log is not None and header.producer_id not in log.producers:
                     self.breaks.begin(request.client, topic, partition, header)
         except CorgiError as error:
-            request.full += (i,) if isinstance(error, TopicFullError) else ()
-            self._refuse(request, i, error.kind.number, error.message)
+            is_full = isinstance(error, TopicFullError)  # this reply says so in ``full``, for clients of all releases
+            request.full += (i,) if is_full else ()
+            self._refuse(request, i, OVERLOADED if is_full else error.kind.number, error.message)
             return None
         return route.group
 

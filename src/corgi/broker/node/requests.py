@@ -98,7 +98,10 @@ class Requests:
                     return
                 message, payload = permitted
             self._counts[kind] = self._counts.get(kind, 0) + 1
-            if kind in KEYED_REQUESTS and getattr(session, "protocol_version", m.NATIVE_VERSION) < m.NATIVE_VERSION:
+            if (
+                kind in KEYED_REQUESTS
+                and getattr(session, "protocol_version", m.NATIVE_VERSION) < m.PARTITIONERS_VERSION
+            ):
                 self._router.check_older_request(session, message)
             handler.scope.wake()
             handler.call(session, correlation, message, payload)

@@ -34,11 +34,11 @@ QUERY_TIMEOUT_S = 2.0
 
 
 class TopicFullError(CorgiError):
-    """The refusal of a full topic. Its code is one that the clients of all releases retry."""
+    """The refusal of a full topic. Older clients receive "overloaded", which they retry (``wire/session``)."""
 
     def __init__(self, size: TopicSize) -> None:
         super().__init__(
-            "overloaded",
+            "topic-full",
             f"the topic {size.topic!r} is full: it holds {format_bytes(size.bytes)}, and its max_bytes is "
             f"{size.max_bytes}; consume or delete messages, or raise that setting",
         )

@@ -91,7 +91,7 @@ def check_writable(
 
 
 def check_capacity(route: PartitionRoute, batch: memoryview) -> None:
-    """Raise CorgiError "overloaded" if the topic is full. The caller first excludes a batch that is already stored."""
+    """Raise CorgiError "topic-full" if the topic is full. The caller first excludes a batch that is already stored."""
     if route.check_size is None:
         return
     try:

@@ -165,7 +165,7 @@ class Children:
             try:
                 return await ask_for(self._shell, request, SubmitChildrenReply, group=group, payload=(batch,))
             except CorgiError as error:
-                if not is_outage(error) or error.code == "overloaded":
+                if not is_outage(error) or error.code in ("topic-full", "overloaded"):
                     raise
             await asyncio.sleep(RETRY_S)
 

@@ -117,7 +117,7 @@ class DeliveryResults:
             return
         self._counters.refused += 1
         queue.refused = True
-        queue.is_overloaded |= number == OVERLOADED and not full
+        queue.is_overloaded |= number == OVERLOADED
         if number in SEQUENCE_TROUBLE and queue.safe and not queue.spooling:
             self._on_sequence_break(batch, error)
         elif BY_NUMBER.get(number, error.kind).retryable:

@@ -283,7 +283,7 @@ class RequestTracker:
         if error.code in ("outcome-unknown", "timeout"):
             self._in_doubt(ask)
         is_overloaded = error.code == "overloaded" and ask.last_error is not None and ask.last_error.code == error.code
-        if (error.code == "disk-full" or is_overloaded) and isinstance(ask.message, _CONSUMING):
+        if (error.code in ("disk-full", "topic-full") or is_overloaded) and isinstance(ask.message, _CONSUMING):
             self._warn(error)
         was_full = ask.last_error is not None and ask.last_error.code == "disk-full"
         if not (was_full and error.code == "not-leader"):  # a retry goes to another node, which only redirects it

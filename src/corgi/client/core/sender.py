@@ -26,7 +26,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from math import inf
 
-from corgi.base.errors import DISK_FULL, CorgiError, write_error
+from corgi.base.errors import DISK_FULL, TOPIC_FULL, CorgiError, write_error
 from corgi.base.ids import NodeId, TopicId
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.batch import (
@@ -445,7 +445,8 @@ class Sender:
                 self._results.succeed(batch, base_offset, timestamp_ms)
             elif attempt == batch.attempt:
                 text = _own_message(answer, sending, batch) or message
-                self._results.failed(batch, sending.node, number, text, full=batch in full or number == DISK_FULL)
+                cause = TOPIC_FULL if batch in full else number
+                self._results.failed(batch, sending.node, cause, text, full=cause in (TOPIC_FULL, DISK_FULL))
         if type(sending.group) is SpoolQueue:
             draining = isinstance(answer, SpoolReply) and answer.draining
             self._spooling.answered(sending.group, sending, results, now, draining=draining)

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 
 from corgi.base import levels
-from corgi.base.errors import BY_CODE, OVERLOADED
+from corgi.base.errors import BY_CODE, OVERLOADED, TOPIC_FULL
 from corgi.base.ids import NodeId
 from corgi.client.core.batch import GroupQueue, OutgoingBatch, PartitionQueue, ProduceRequest
 from corgi.client.core.congestion import grace_s
@@ -130,7 +130,7 @@ class Spooling:
             if number:
                 # Older nodes also say this after a failed write, which may still be read after a restart.
                 batch.unknown |= number == SPOOL_FULL and self._routing.level < levels.TRUE_REFUSALS
-                if number != OVERLOADED and not batch.gone:
+                if number not in (OVERLOADED, TOPIC_FULL) and not batch.gone:
                     group.refused_by.add(sending.node)
             elif queue.group is group:
                 group.unstored.add(queue)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from corgi.base.command import Buffer
-from corgi.base.errors import BY_CODE, CorgiError, error_from_number
+from corgi.base.errors import BY_CODE, TOPIC_FULL, CorgiError, error_from_number
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import ErrorExtractor, PendingRequest
 from corgi.client.core.routing import TopicRoute
@@ -78,7 +78,10 @@ async def ask(
 
 def error_in(answer: WireMessage) -> CorgiError | None:
     """Return the error in a response's ``error`` and ``message`` fields, or in a Produce's only batch."""
-    number = answer.results[0][0] if isinstance(answer, ProduceReply) else getattr(answer, "error", 0)
+    if isinstance(answer, ProduceReply):
+        number = TOPIC_FULL if answer.full else answer.results[0][0]
+    else:
+        number = getattr(answer, "error", 0)
     return error_from_number(number, getattr(answer, "message", "")) if number else None
 
 

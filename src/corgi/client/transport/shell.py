@@ -415,5 +415,7 @@ def _loop_ended() -> CorgiError:
 def _warn_of_waiting(error: CorgiError) -> None:
     if error.code == "disk-full":
         logger.warning("a consumer waits for disk space: %s", error)
+    elif error.code == "topic-full":
+        logger.warning("a consumer waits until its results fit: %s", error)
     else:
         logger.warning("a consumer waits, because its node is at a limit; see corgi status: %s", error)

@@ -17,7 +17,7 @@ T = TypeVar("T")
 RETRY_S = 1.0
 SLOW_RETRY_MAX_S = 16.0  # the pause doubles up to this while the cluster is slow, as opposed to unavailable
 UNLIMITED_S = 365 * 86_400
-_SLOW = frozenset(("overloaded", "timeout"))
+_SLOW = frozenset(("overloaded", "topic-full", "timeout"))
 _INTERRUPTED = frozenset(("closed", "cluster-replaced", "outcome-unknown"))
 _persisting: ContextVar[bool] = ContextVar("corgi_persisting", default=False)
 

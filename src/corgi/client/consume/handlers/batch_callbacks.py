@@ -192,7 +192,7 @@ class BatchCallbacks(ResultRunner):
             callbacks = await placed(self._shell, self._placement, results, message)
             await self._source.commit(message, (outcome, *callbacks))
         except CorgiError as error:  # one batch must not stop the worker
-            if error.code == "overloaded":
+            if error.code in ("topic-full", "overloaded"):
                 await self._give_way(message, states)
             else:
                 self._refuse(message, Rejected(error.message) if error.code == "invalid-argument" else error)

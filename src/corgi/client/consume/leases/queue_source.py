@@ -86,7 +86,7 @@ class QueueSource:
         It can differ by topic. ``declarations`` has those of an app's functions, by topic.
         """
         self.error = shell.core.refusal
-        self.waits_for_space = True  # otherwise a commit raises "overloaded", as a full topic does
+        self.waits_for_space = True  # otherwise a commit raises "topic-full" or "overloaded"
         self._shell = shell
         self._group = group
         self._failures = failures
@@ -468,7 +468,7 @@ class QueueSource:
                 if error.code == "consumer-fenced":  # the group was reset
                     partition.lost()
                     partition.set_credit(partition.credit)
-                elif not is_passing(error) or (error.code == "overloaded" and not self.waits_for_space):
+                elif not is_passing(error) or (error.code in ("topic-full", "overloaded") and not self.waits_for_space):
                     raise
             await asyncio.sleep(COMMIT_RETRY_S)
         return None
