@@ -6,7 +6,7 @@ import time
 import pytest
 
 import corgi
-from waiting import PATIENCE_S, eventually
+from waiting import PATIENCE_S, eventually, eventually_sync
 
 
 async def run_until(mq, handler, topic, condition, *, timeout_s=PATIENCE_S, **options):
@@ -180,7 +180,8 @@ async def test_blocking_handler_keeps_its_partitions(real_mq, name):
     handled = []
 
     def block(message):
-        time.sleep(4)
+        until = time.monotonic() + 4  # longer than the session
+        eventually_sync(lambda: time.monotonic() > until)
         handled.append(message.value)
 
     totals = await real_mq.run(block, name, group="g", session_timeout="3s", until_idle=True)
