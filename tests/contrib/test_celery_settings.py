@@ -33,6 +33,12 @@ def test_report_hides_the_token_of_the_result_url(monkeypatch: pytest.MonkeyPatc
     assert "hush" not in report
 
 
+def test_token_in_the_result_url_is_refused_beside_another_broker() -> None:
+    app = Celery(broker="memory://", backend="corgi://a:1?token=hush", set_as_current=False)
+    with app, pytest.raises(corgi.CorgiError, match="result_backend_transport_options"):
+        _ = app.backend
+
+
 @pytest.mark.parametrize("options", [{"attempts": 0}, {"atempts": 3}, {"session_timeout": "soon"}])
 def test_invalid_options_are_refused(options: dict[str, object]) -> None:
     with pytest.raises(corgi.CorgiError, match=next(iter(options))):

@@ -25,7 +25,7 @@ from corgi.contrib.celery.chords import Chords, Header
 from corgi.contrib.celery.dependents import fail_chord_body
 from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_transient, timed_out
 from corgi.contrib.celery.outages import patience_s, reachable, request_limit
-from corgi.contrib.celery.settings import Cluster, masked
+from corgi.contrib.celery.settings import Cluster, has_token, masked
 from corgi.contrib.celery.watch import Watch
 from corgi.contrib.jobs.oversized import is_too_large, short_error, short_text
 from corgi.contrib.private import celery as private
@@ -58,6 +58,9 @@ class CorgiBackend(private.Backend):
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
         conf = app.conf
+        if has_token(url or "") and not str(app.connection_for_write().transport_cls).startswith("corgi"):
+            text = "with another broker, `celery report` would print the token in the result backend's URL"
+            raise CorgiError("invalid-argument", text, hint='move it to result_backend_transport_options["token"]')
         self._cluster = Cluster(
             (url or "corgi://").split(";"),
             conf.get("result_backend_transport_options") or {},

@@ -146,6 +146,10 @@ def masked(url: str, mask: str = "**") -> str:
     return ";".join(_masked(one, mask) for one in re.split(r";(?=corgis?://)", url))
 
 
+def has_token(url: str) -> bool:
+    return _TOKEN.search(url) is not None
+
+
 def without_secrets(url: str) -> str:
     """Return a URL without its user, password and token."""
     parts = _URL.fullmatch(url)
