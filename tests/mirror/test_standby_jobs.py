@@ -385,7 +385,7 @@ async def test_job_state_waits_for_the_level_that_protects_own_groups(world, mon
     async with world.mirror():
         await world.heard("the consumer group analytics has progress of its own")
     assert (await world.state("events")).jobs_lag_s is None
-    assert (await world.promote()).topics == ["events", "jobs"]
+    assert (await world.promote(force=True)).topics == ["events", "jobs"]
 
 
 @pytest.mark.usefixtures("events")
