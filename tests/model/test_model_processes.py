@@ -5,7 +5,7 @@ import zlib
 import pytest
 
 from model import known_failures, shrinking
-from model.jobs.administration import Configure, CreateGroup, Pause, Resume
+from model.jobs.administration import Configure, Pause, Resume
 from model.jobs.consuming import Extend, Finish, Poll, Settle, StartWorker
 from model.jobs.publishing import Publish
 from model.jobs.run import JobRun
@@ -63,7 +63,6 @@ def test_move_to_another_cluster_leaves_no_trace(move):
         Settle(2, verdict="retry", wait_s=LONG_S),
         Publish(3, delay_s=LONG_S),
         PutSchedule(4),
-        CreateGroup(),
         Pause("a"),
         Configure("key_concurrency", 2),
         Fault(move),
