@@ -236,6 +236,7 @@ async def test_status_warns_before_the_disk_is_full(virtual_cluster):
         await mq.publish("jobs", JOB[:KIB])
     await mq.groups.create("workers", "jobs")
     await mq.queues.purge_all("jobs", group="workers")
+    await asyncio.sleep(1)  # until the followers have applied it
     nodes(virtual_cluster)[1].counters["disk_full_in_s"] = 86_400.0
     assert (await mq.health())["warnings"] == []
     nodes(virtual_cluster)[1].counters["disk_full_in_s"] = 7200.0

@@ -214,7 +214,7 @@ async def test_expired_task_is_reported_however_late_it_is_settled(virtual_clust
         assert not application.ended
         await mq.topics.alter(ended_topic(QUEUE), **{end_notices.SOURCE_LABEL: None})
         await mq.topics.alter(QUEUE, queue_age_ms=1_000)
-        await mq.queues.resume(QUEUE, group=GROUP)  # creates the consumer group
+        await mq.groups.create(GROUP, QUEUE)
         await asyncio.sleep(10)
         assert application.ended == [("t1", "expired")]
 
@@ -329,7 +329,7 @@ async def test_warning_comes_from_the_leader_of_the_notices(virtual_cluster) -> 
 async def test_warning_names_the_cleanup_that_notices_need(virtual_cluster) -> None:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(QUEUE, queues=True, keyless=True)
-        await mq.queues.resume(QUEUE, group=GROUP)
+        await mq.groups.create(GROUP, QUEUE)
         [warning] = await end_a_task(mq, "job")
         assert "--config cleanup=settled --config cleanup_groups=workers" in warning
 
