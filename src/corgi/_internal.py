@@ -33,6 +33,7 @@ from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.partitions.start_offsets import retrieve_exception
+from corgi.client.consume.queue_reader import acknowledge_durably
 from corgi.client.consume.received import dead_letter_other, finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
@@ -93,6 +94,7 @@ __all__ = [
     "ThreadWaiter",
     "TopicRoute",
     "Waiter",
+    "acknowledge_durably",
     "allows_attempt",
     "as_bytes",
     "as_datetime",

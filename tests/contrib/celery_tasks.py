@@ -90,6 +90,11 @@ def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> C
             time.sleep(0.01)
         return name
 
+    @task()
+    def note_and_exit(folder: str, name: str) -> None:
+        note(folder, name)
+        raise asyncio.CancelledError
+
     task_options = {
         "note_late": {"acks_late": True},
         "note_quietly": {"ignore_result": True},

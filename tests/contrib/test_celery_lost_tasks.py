@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -111,6 +112,32 @@ def test_late_success_replaces_the_failure_and_the_letter(shop: Shop, task: str)
             eventually_sync(lambda: not shop.letters())
     state = shop.app.backend.get_task_meta(result.id, cache=False)["status"]
     assert (state, shop.starts()) == ("SUCCESS" if task == "note" else "PENDING", ["slow"])
+
+
+def test_task_that_ends_while_its_worker_is_cut_off_keeps_no_letter(shop: Shop) -> None:
+    shop.task("slow", "note_quietly").delay()
+    with worker(shop.app, "threads", 1) as cut_off:
+        shop.await_acknowledgement()
+        with shop.node.down():
+            shop.release()
+            time.sleep(SESSION_S / 6)  # the worker acknowledges its mark, which no node receives
+            os.kill(cut_off.pid, signal.SIGSTOP)
+        with worker(shop.app, "solo", 1):
+            eventually_sync(shop.letters)
+            os.kill(cut_off.pid, signal.SIGCONT)
+            eventually_sync(lambda: not shop.letters())
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_task_that_exits_fails_while_its_worker_lives(shop: Shop, pool: str) -> None:
+    result = shop.task("exits", "note_and_exit").delay()
+    with worker(shop.app, pool, 1):
+        shop.await_acknowledgement()
+        shop.release()
+        with pytest.raises(WorkerLostError):
+            result.get(PATIENCE_S)
+        eventually_sync(shop.letters)
+        shop.await_no_marks()
 
 
 def test_restart_of_the_cluster_loses_no_running_task(shop: Shop) -> None:

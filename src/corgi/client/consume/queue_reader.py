@@ -177,6 +177,15 @@ class _ReaderSettler:
             raise not_delivered(message)
 
 
+async def acknowledge_durably(message: Delivered[Any]) -> bool:
+    """Acknowledge a reader's message, and return whether that was surely stored under its lease. Raises CorgiError."""
+    partition, errors = message.held, asyncio.Queue[CorgiError | None]()
+    work, number = partition.work, partition.work.number
+    message.ack()
+    partition.watchers[message.offset] = errors.put_nowait
+    return await errors.get() is None and work.number == number and partition._shell.core.queue_workers.holds(work)
+
+
 def read_queue(
     shell: Shell,
     topic: str,

@@ -114,11 +114,13 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
         return base.on_accepted(request, *arguments)
 
     def on_success(request: Any, outcome: Any, **options: Any) -> Any:
-        if not outcome[0]:  # a failure continues in `on_failure`
-            request.message.finish()
+        if isinstance(outcome, ExceptionInfo):  # from a pool without processes, after `SystemExit` and its like
+            return request.on_failure(outcome)
+        if outcome[0]:  # a failure continues in `on_failure`
+            return base.on_success(request, outcome, **options)
+        request.message.finish()
         handled = base.on_success(request, outcome, **options)
-        if not outcome[0]:
-            request.message.discard_body()
+        request.message.discard_body()
         return handled
 
     def on_failure(request: Any, info: Any, *arguments: Any, **options: Any) -> Any:

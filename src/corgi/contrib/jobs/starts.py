@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import partial
 
 from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, TracePlace
-from corgi._internal import job_by_id
+from corgi._internal import acknowledge_durably, job_by_id
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S
 from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
@@ -187,11 +187,12 @@ class Starts:
 async def _clear(reader: QueueReader[bytes], mark: Receipt) -> bool:
     """Take step 3. Return False if another worker may have received the mark."""
     with suppress(CorgiError, TimeoutError):
-        async with asyncio.timeout(DELIVERY_S):
+        async with asyncio.timeout(DELIVERY_S) as delivery:
             async for message in reader:
-                message.ack()
                 if message.offset == mark.offset:
-                    return message.attempt == 1
+                    delivery.reschedule(None)
+                    return await acknowledge_durably(message) and message.attempt == 1
+                message.ack()
     return False
 
 
