@@ -304,3 +304,12 @@ async def test_http_api_shows_and_ends_a_rotation(broker, admin):
         assert (await http.get("/app")).json()["has_old_password"]
         assert (await http.delete("/app/old-password")).status_code == 204
         assert not (await http.get("/app")).json()["has_old_password"]
+
+
+async def test_gateway_refuses_the_password_that_its_caller_has_just_changed(broker, admin):
+    options = GatewayOptions(broker.servers, port=0, timeout_s=PATIENCE_S)
+    settings = {"auth": ("app", "old"), "trust_env": False, "timeout": PATIENCE_S}
+    async with serve(options) as gateway, httpx.AsyncClient(base_url=f"{gateway.url}/v1/users", **settings) as http:
+        assert (await http.put("/app/password", json={"password": "new"})).status_code == 204
+        assert (await http.get("/app")).status_code == 401
+        assert (await http.get("/app", auth=("app", "new"))).status_code == 200

@@ -23,6 +23,8 @@ from corgi.gateway.api.common import (
     page_of,
     seconds_of,
 )
+from corgi.gateway.bodies import GatewayRequest
+from corgi.gateway.callers import credentials_of
 from corgi.gateway.context import Gateway
 from corgi.gateway.messages import text_or_base64
 
@@ -200,9 +202,15 @@ async def revoke_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> Use
 
 
 @put("/users/{user:str}/password", status_code=204)
-async def set_password(mq: Client, user: UserPath, data: JSONBody[NewPassword]) -> None:
+async def set_password(request: GatewayRequest, gateway: Shared, user: UserPath, data: JSONBody[NewPassword]) -> None:
     """Change a password"""
-    await mq.users.set_password(user, data.password, keep_old=data.keep_old)
+    credentials = credentials_of(request.scope)
+    # A client that changes its own password stays logged in, so it must not serve others who present the old one.
+    caller = await gateway.pool.acquire(credentials, is_shared=credentials.user != user or data.keep_old)
+    try:
+        await caller.mq.users.set_password(user, data.password, keep_old=data.keep_old)
+    finally:
+        gateway.pool.release(caller)
 
 
 @delete("/users/{user:str}/old-password")
