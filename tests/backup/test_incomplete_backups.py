@@ -32,6 +32,7 @@ KINDS = {
     "l": {"lost": (5,)},  # a value was corrupt on every replica
     "x": {},  # its snapshot has gone missing
     "b": {},  # its snapshot has the right size, and wrong bytes
+    "j": {"lost": (FIRST_OBJECT,)},  # incomplete, with wrong bytes
 }
 
 
@@ -42,7 +43,7 @@ def write_backups(folder, kinds):
     for cut, kind in enumerate(kinds, 1):
         snapshot = Stored.of(layout.object_name(0, cut, ".snapshot"), state)
         if kind != "x":
-            store.put(snapshot.name, bytes(len(state)) if kind == "b" else state)
+            store.put(snapshot.name, bytes(len(state)) if kind in "bj" else state)
         manifest = Manifest(cut, cut * 1000, "ab", 1, 0, 5, 5, 5, (GroupBackup(0, 0, snapshot, (), **KINDS[kind]),))
         store.put(layout.manifest_name(manifest.id), layout.encode_manifest(manifest))
         ids.append(manifest.id)
@@ -58,6 +59,7 @@ def write_backups(folder, kinds):
         ("iii", 2, [1, 2]),
         ("ccxc", 2, [1, 2, 3]),
         ("ccbc", 2, [1, 2, 3]),
+        ("cij", 1, [0, 1, 2]),
         ("cd", 1, [1]),
         ("cl", 1, [1]),
     ],

@@ -106,8 +106,8 @@ class Archive:
     def prune(self, keep: int, *, accept_loss: bool = False) -> tuple[list[Manifest], int]:
         """Delete all but the newest ``keep`` backups of each cluster. Return them and the bytes freed.
 
-        An incomplete or damaged backup never displaces a complete one. Objects that are newer than the newest backup
-        stay, because a running or interrupted backup needs them.
+        A damaged backup displaces none, and an incomplete one never a complete one. Objects that are newer than the
+        newest backup stay, because a running or interrupted backup needs them.
 
         Raises:
             CorgiError: "backup-damaged" if the backup that a restore would choose is damaged. "backup-incomplete" if
@@ -152,13 +152,13 @@ class Archive:
                 continue
             objects = self._objects(manifest)
             needed.update(stored.name for stored in objects)
-            newer[manifest.cluster] += 1
-            if not manifest.complete or counts[manifest.cluster] <= keep:
+            if counts[manifest.cluster] <= keep:
                 continue
-            if not newer_whole[manifest.cluster]:
+            if manifest.complete and not newer_whole[manifest.cluster]:
                 self._check_intact(manifest)
             if all(sizes.get(stored.name) == stored.size and self._is_intact(stored) for stored in objects):
-                newer_whole[manifest.cluster] += 1
+                newer[manifest.cluster] += 1
+                newer_whole[manifest.cluster] += manifest.complete
         return outdated, needed
 
     def _check_intact(self, manifest: Manifest) -> None:
