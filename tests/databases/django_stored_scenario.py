@@ -47,7 +47,7 @@ settings.configure(
 django.setup()
 
 from corgi.contrib.django.backend import CorgiBackend  # noqa: E402
-from corgi.contrib.django.framework import tasks  # noqa: E402 - it reads the settings
+from corgi.contrib.django.framework import exceptions, tasks  # noqa: E402 - it reads the settings
 
 ran = []
 
@@ -122,6 +122,8 @@ def check_other_database():
     call_command("migrate", database="other", verbosity=0)
     note.using(backend="other").enqueue("from another database")
     eventually_sync(lambda: not unsent("other"))
+    with transaction.atomic(using="other"), pytest.raises(exceptions.TaskException, match=r"'other'.*DATABASE"):
+        note.enqueue("beside the outbox's database")
 
 
 def check_submitted_jobs():

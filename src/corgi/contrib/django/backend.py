@@ -68,6 +68,7 @@ _OUTBOX_HINT = (
     f"add {STORED_APP!r} to INSTALLED_APPS, migrate, and set 'STORED_OUTBOX': True in OPTIONS; "
     "or set 'ENQUEUE_ON_COMMIT' to True to send after the commit, or to False to send at once"
 )
+_DATABASE_HINT = "use a backend whose 'DATABASE' is that one, or set 'ENQUEUE_ON_COMMIT' to False to send at once"
 _NORMAL_LEVEL = 7
 _ID_CHARACTERS_MAX = 64
 _SHORT_TRACEBACK_CHARACTERS = 2_000
@@ -91,7 +92,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         if unknown := sorted(self.options.keys() - _DEFAULTS.keys()):
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {unknown[0]!r}; use {', '.join(_DEFAULTS)}")
         self.settings = _DEFAULTS | self.options
-        database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
+        self._database = database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         suffix = f"-{database}" if self.settings["STORED_OUTBOX"] and database != DEFAULT_DB_ALIAS else ""
         attempts = chosen_attempts(self.settings["ATTEMPTS"], self.settings["CRASHES"])
         try:
@@ -133,9 +134,10 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         """Store a task durably: now, or inside a transaction when that commits.
 
         Raises:
-            BackendError: `invalid-configuration` inside a transaction, without an outbox or ENQUEUE_ON_COMMIT.
+            BackendError: `invalid-configuration` in a transaction without an outbox or ENQUEUE_ON_COMMIT.
         """
         self.validate_task(task)
+        self._check_transactions()
         with _translated():
             topic = queue_topic(self.prefix, task.queue_name)
         result = base.TaskResult(
@@ -149,12 +151,21 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             self._add_to_outbox(self.outbox, topic, result)
         elif self.settings["ENQUEUE_ON_COMMIT"]:
             transaction.on_commit(partial(self._send, topic, result), using=self.settings["DATABASE"])
-        elif self._refuses_transactions and any(map(is_in_transaction, connections.all(initialized_only=True))):
-            text = f"TASKS[{self.alias!r}] has no outbox, so this task could run before its transaction commits"
-            raise BackendError(CorgiError("invalid-configuration", text, hint=_OUTBOX_HINT))
         else:
             self._send(topic, result)
         return result
+
+    def _check_transactions(self) -> None:
+        """Refuse a task that would be sent regardless of the caller's transaction, unless the settings choose that."""
+        if self.settings["ENQUEUE_ON_COMMIT"] is not None:
+            return
+        aliases = [one.alias for one in connections.all(initialized_only=True) if is_in_transaction(one)]
+        if not aliases or (not self._refuses_transactions and self._database in aliases):
+            return
+        text = f"TASKS[{self.alias!r}] has no outbox in the database {aliases[0]!r}"
+        hint = _OUTBOX_HINT if self._refuses_transactions else _DATABASE_HINT
+        text += ", so this task could run before its transaction commits"
+        raise BackendError(CorgiError("invalid-configuration", text, hint=hint))
 
     def get_result(self, result_id: str) -> Any:
         record = self.load(str(result_id)[:_ID_CHARACTERS_MAX])
