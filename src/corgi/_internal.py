@@ -5,7 +5,7 @@
 
 from corgi.base.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies
-from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
+from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name
 from corgi.client.admin.job_search import was_sent
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
 from corgi.client.admin.mirrors import consumer_groups
@@ -95,6 +95,7 @@ __all__ = [
     "TopicRoute",
     "Waiter",
     "acknowledge_durably",
+    "acknowledged_by",
     "allows_attempt",
     "as_bytes",
     "as_datetime",
@@ -162,6 +163,7 @@ __all__ = [
     "was_run_now",
     "was_sent",
     "with_current_trace",
+    "worker_name",
     "wrap_submits",
     "write_call",
 ]

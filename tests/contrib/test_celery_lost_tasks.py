@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import celery_tasks
 import pytest
@@ -126,6 +127,19 @@ def test_task_that_ends_while_its_worker_is_cut_off_keeps_no_letter(shop: Shop) 
             eventually_sync(shop.letters)
             os.kill(cut_off.pid, signal.SIGCONT)
             eventually_sync(lambda: not shop.letters())
+
+
+def test_task_that_ran_again_before_its_mark_was_read_gets_no_letter(shop: Shop) -> None:
+    shop.task("again", "note_quietly").delay()
+    with mock.patch.dict(os.environ, TEST_CELERY_ONLY_MARKS="1"), worker(shop.app, "threads", 1):
+        eventually_sync(lambda: shop.starts() and shop.mq.queues.stats(MARKS, group=jobs.GROUP).running)
+        shop.mq.queues.pause(MARKS, group=jobs.GROUP)
+    shop.release()
+    with worker(shop.app, "solo", 1):
+        shop.await_acknowledgement()
+        shop.mq.queues.resume(MARKS, group=jobs.GROUP)
+        shop.await_no_marks()
+    assert (shop.starts(), shop.letters()) == (["again", "again"], [])
 
 
 @pytest.mark.parametrize("pool", ["threads", "gevent"])

@@ -21,6 +21,7 @@ DUE = "corgi-due"  # of a delayed job: milliseconds since 1970, as decimal text
 BULK = "corgi-bulk"  # present if the job was cancelled together with all others of its name
 JOB_KEY = "corgi-job-key"  # in a start mark, if the job has a key
 JOB_PRIORITY = "corgi-job-priority"  # in a start mark, if the job has a priority
+WORKER = "corgi-marked-by"  # in a start mark: the name under which its worker acknowledges the job
 
 # A queue's `default_ended_topic` gets its notices if this label names the queue, and that has no ended_topic.
 SOURCE_LABEL = "label.notices_of"
@@ -63,11 +64,11 @@ def notice_of(
     return key, None, own, now_ms
 
 
-def start_mark(job: RecordFields, job_id: str, now_ms: int) -> RecordFields:
+def start_mark(job: RecordFields, job_id: str, worker: str, now_ms: int) -> RecordFields:
     """Return the notice that a worker stores before it acknowledges a job that is still running."""
     key, value, job_headers, _ = job
     kept = [(JOB_PRIORITY if name == PRIORITY else name, text) for name, text in job_headers if name != FOLLOWS]
-    own = [(REASON, LOST.encode()), (JOB, job_id.encode()), (RUNNING, b"true"), FOLLOW_UP]
+    own = [(REASON, LOST.encode()), (JOB, job_id.encode()), (RUNNING, b"true"), (WORKER, worker.encode()), FOLLOW_UP]
     headers = [*[header for header in kept if header[0] not in _DROPPED], *own]
     if key is not None:
         headers.append((JOB_KEY, key))
@@ -79,6 +80,6 @@ def start_mark(job: RecordFields, job_id: str, now_ms: int) -> RecordFields:
 def marked_job(mark: RecordFields) -> RecordFields:
     """Reverse `start_mark`. The job's timestamp becomes that of its start."""
     _, value, mark_headers, started_ms = mark
-    kept = [header for header in mark_headers if header[0] not in (REASON, JOB, RUNNING, FOLLOWS, JOB_KEY)]
+    kept = [header for header in mark_headers if header[0] not in (REASON, JOB, RUNNING, WORKER, FOLLOWS, JOB_KEY)]
     headers = [(PRIORITY if name == JOB_PRIORITY else name, text) for name, text in kept]
     return dict(mark_headers).get(JOB_KEY), value, headers, started_ms

@@ -16,6 +16,7 @@ from corgi.client.messages import Message
 from corgi.client.trace.finder import ask_leader, check_partition
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
+from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.queue_bounds import FOUND_MAX
 from corgi.wire.steering_messages import CheckTimers, CheckTimersReply
 from corgi.wire.trace_bounds import TRACED_MAX
@@ -74,6 +75,24 @@ async def was_run_now(jobs: Jobs, id_: str, group: str) -> bool:
     route = await route_of(jobs._shell, topic)
     [events] = await _events_of(jobs._shell, route, partition, group, [offset])
     return any(event.kind == "expedited" for event in events)
+
+
+def worker_name(jobs: Jobs) -> str:
+    """Return the name that traces show for this client's acknowledgements."""
+    return jobs._shell.process_name[:NAME_CHARS_MAX]
+
+
+async def acknowledged_by(jobs: Jobs, id_: str, group: str) -> str:
+    """Return the name of the worker that has last acknowledged a stored job, or "" if that is unknown."""
+    topic, partition, offset = parse_job_id(id_)
+    assert isinstance(offset, int)
+    try:
+        [events] = await _events_of(jobs._shell, await route_of(jobs._shell, topic), partition, group, [offset])
+    except CorgiError as error:
+        if error.code not in _GONE:
+            raise
+        return ""
+    return next((event.by for event in reversed(events) if event.kind == "done"), "")
 
 
 async def _check_partition(

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from corgi import Corgi, CorgiError, Message, Received
 from corgi._internal import (
     Fate,
+    acknowledged_by,
     dead_letter_other,
     fates_of,
     is_replaced,
@@ -297,14 +298,15 @@ async def _is_lost(mq: Corgi, mark: Received[bytes], fate: Fate) -> bool:
     """Return whether nothing continues the task of a start mark. Otherwise settle the mark."""
     job_id = _text(mark, end_notices.JOB)
     if await job_by_id(mq.jobs, job_id, GROUP) is None:
-        if not await retries_of(
+        is_own = await acknowledged_by(mq.jobs, job_id, GROUP) in ("", _text(mark, end_notices.WORKER))
+        if is_own and not await retries_of(
             mq.jobs, job_id.partition("/")[0], GROUP, _text(mark, "id"), mark.time - SEARCHED_BEFORE
         ):
             return True
     elif fate is not Fate.UNFINISHED:  # its worker is back, or that session is about to end too
         _check_later(mark, is_ending=True)
         return False
-    _ = mark.ack()  # it has sent its retry, or was never acknowledged
+    _ = mark.ack()  # it has sent its retry, or has died before its acknowledgement, so that the task is redelivered
     return False
 
 

@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import partial
 
 from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, TracePlace
-from corgi._internal import acknowledge_durably, job_by_id
+from corgi._internal import acknowledge_durably, job_by_id, worker_name
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S
 from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
@@ -158,7 +158,9 @@ class Starts:
         idle = self._idle[task.topic]
         reader = idle.pop() if idle else await self._open(mq, task.topic)
         fields = task.key, task.value, list(task.headers), task.timestamp
-        _, value, headers, _ = end_notices.start_mark(fields, job_id(task), int(time.time() * 1000))
+        _, value, headers, _ = end_notices.start_mark(
+            fields, job_id(task), worker_name(mq.jobs), int(time.time() * 1000)
+        )
         try:
             await reader.ready()
             return (
