@@ -163,8 +163,8 @@ def test_break_with_a_step_and_a_gain_announces_its_names(ready: Path) -> None:
     actions = "- **Changes cluster:** Run `corgi status`.\n- **Changes programs:** Omit `old=`.\n  *Gain:* No loss."
     write_section(ready, OPENING.replace("None.", actions))
     release.check_actions(release.newest_section(ready))
-    assert release.names_announced_since(ready, "7.9.0") == {"old"}
-    assert release.names_announced_since(ready, "7.10.0") == set()
+    assert [one.codes for one in release.breaks_since(ready, "7.9.0")] == [["old="]]
+    assert release.breaks_since(ready, "7.10.0") == []
 
 
 def test_finish_needs_the_commit_of_the_previous_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

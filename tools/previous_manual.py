@@ -20,7 +20,7 @@ TESTS = (
     "tests/gateway/test_sqs_clients.py::test_the_sqs_guide_runs",
     "tests/tls/test_production_guide.py",
 )
-# The tests of pages that this release breaks, each with a name from the required action that announces the break.
+# The tests of pages that this release breaks, each with a text that its required action has in backticks.
 BROKEN: dict[str, str] = {}
 FROM_RELEASE = ("README.md", "docs", "examples", "deploy")
 

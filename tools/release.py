@@ -173,11 +173,11 @@ def check_actions(section: re.Match[str]) -> None:
         )
 
 
-def names_announced_since(root: Path, version: str) -> set[str]:
-    """Return the names whose breaks the changelog announces for the releases after ``version``."""
+def breaks_since(root: Path, version: str) -> list[required_actions.Break]:
+    """Return the breaks that the changelog announces for the releases after ``version``."""
     sections = SECTION.finditer(_read(root, CHANGELOG))
     later = [section for section in sections if _numbers(section["version"]) > _numbers(version)]
-    return {name for section in later for name in required_actions.announced_names(_actions_of(section))}
+    return [one for section in later for one in required_actions.breaks(_actions_of(section))]
 
 
 def _actions_of(section: re.Match[str]) -> str:
@@ -188,7 +188,7 @@ def run_previous_manual(root: Path) -> None:
     """Run the code blocks of the last release's manual, as git has it, against the installed code."""
     version = last_release(root)
     commit = _commit_of(root, version)
-    announced = names_announced_since(root, version)
+    announced = {code for one in breaks_since(root, version) for code in one.codes}
     broken = [f"--deselect={test}" for test, name in previous_manual.BROKEN.items() if name in announced]
     with tempfile.TemporaryDirectory() as scratch:
         try:

@@ -5,6 +5,7 @@ they gain. The wording is never interpreted.
 """
 
 import re
+from typing import NamedTuple
 
 OPERATIONS = ("upgrade steps", "cluster", "deployment", "monitoring")
 BREAKS = ("programs", "scripts", "configuration", "rights")
@@ -17,7 +18,22 @@ SHOWN_CHARACTERS_MAX = 60
 _ACTION_START = re.compile(r"\n(?=\S)|(?=- \*\*Changes )")
 _DECLARATION = re.compile(r"- \*\*Changes (?P<subjects>[^*]+):\*\*(?P<text>.*)", re.DOTALL)
 _CODE = re.compile(r"`([^`]+)`")
-_NAME = re.compile(r"[\w/-]+")
+_NAME = re.compile(r"[\w-]+")
+
+
+class Break(NamedTuple):
+    """A break, by the texts that it has in backticks."""
+
+    codes: list[str]
+
+    def changes(self, owner: str, part: str) -> bool:
+        """Return whether it names both a call, command or route, and one of its parameters or members."""
+        words = {word for code in self.codes for word in _NAME.findall(code)}
+        return owner in words and part in words
+
+    def removes(self, name: str) -> bool:
+        """Return whether it has a name alone, and not as a call or with a value."""
+        return any(re.split(r"[ ./]", code)[-1] == name for code in self.codes)
 
 
 def problems(text: str) -> list[str]:
@@ -26,10 +42,9 @@ def problems(text: str) -> list[str]:
     return [f"{action[:SHOWN_CHARACTERS_MAX]!r} {problem}" for action, problem in found if problem]
 
 
-def announced_names(text: str) -> set[str]:
-    """Return the words that the valid breaks of a "Required actions" section have in backticks."""
-    breaks = [action for action in _actions(text) if not _problem(action) and _is_break(action)]
-    return {name for action in breaks for code in _CODE.findall(action) for name in _NAME.findall(code)}
+def breaks(text: str) -> list[Break]:
+    """Return the valid breaks of a "Required actions" section."""
+    return [Break(_CODE.findall(action)) for action in _actions(text) if not _problem(action) and _is_break(action)]
 
 
 def _actions(text: str) -> list[str]:

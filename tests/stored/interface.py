@@ -78,16 +78,18 @@ def describe(mq, blocking_mq):
 
 
 def breaks(old, new, announced=()):
-    """Yield each difference that could break a program written for ``old``, unless its name is ``announced``."""
+    """Yield each difference that could break a program written for ``old``, unless a break has ``announced`` it."""
     for name, facts in old.items():
+        owner = re.split(r"[ ./]", name.removesuffix("()"))[-1]
         if name not in new:
-            changes = [("is gone", re.split(r"[ .]", name)[-1])]
-        else:
-            lost = [fact for fact in facts if fact not in new[name] and not fact.startswith(REQUIRES)]
-            required = [fact for fact in new[name] if fact not in facts and fact.startswith(REQUIRES)]
-            changes = [(f"lost {fact}", _subject(fact)) for fact in lost]
-            changes += [(f"now {fact}", _subject(fact)) for fact in required]
-        yield from (f"{name} {change}" for change, subject in changes if subject not in announced)
+            if not any(one.removes(owner) for one in announced):
+                yield f"{name} is gone"
+            continue
+        lost = {fact: "lost" for fact in facts if fact not in new[name] and not fact.startswith(REQUIRES)}
+        required = {fact: "now" for fact in new[name] if fact not in facts and fact.startswith(REQUIRES)}
+        for fact, change in (lost | required).items():
+            if not any(one.changes(owner, _subject(fact)) for one in announced):
+                yield f"{name} {change} {fact}"
 
 
 def _subject(fact):

@@ -6,7 +6,8 @@ import warnings
 
 import pytest
 from tools.lock import ROOT
-from tools.release import names_announced_since
+from tools.release import breaks_since
+from tools.required_actions import Break
 
 import corgi
 from corgi import integration
@@ -40,7 +41,7 @@ def names():
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_names_remain(release, names):
-    announced = names_announced_since(ROOT, release)
+    announced = breaks_since(ROOT, release)
     found = sorted(set(interface.breaks(recorded_names(release), names, announced)) - HIDDEN_DEFAULTS)
     assert not found, "\n".join(found)
 
@@ -70,8 +71,9 @@ def test_changed_signature_is_judged(function, compatible):
 
 
 def test_only_the_announced_break_is_accepted():
-    old = {"sdk corgi.run": ["limit", "limit=5", "stay"], "sdk corgi.old": []}
-    assert list(interface.breaks(old, {"sdk corgi.run": ["limit"]}, {"limit", "old"})) == ["sdk corgi.run lost stay"]
+    old = {"sdk mq.run": ["limit=5", "stay"], "sdk mq.get": ["limit=5"], "sdk mq.old": [], "sdk sync.run": []}
+    found = interface.breaks(old, {"sdk mq.run": [], "sdk mq.get": []}, [Break(["mq.run(limit=6)", "mq.old"])])
+    assert list(found) == ["sdk mq.run lost stay", "sdk mq.get lost limit=5", "sdk sync.run is gone"]
 
 
 def test_removed_name_is_a_break():
