@@ -6,7 +6,7 @@ This module imports nothing from Corgi.
 
 from math import inf
 
-from model.jobs.records import ALL, COROUTINE_KINDS, POLLER, RESULT_KINDS, Seen, rate_text
+from model.jobs.records import ALL, CALLBACK_KINDS, COROUTINE_KINDS, MAIN, POLLER, Seen, rate_text
 from model.states import Mismatch, Stall, expect
 
 UNLISTED = "unlisted"
@@ -201,7 +201,7 @@ def _compare_batches(state, seen):
 
 def _compare_outputs(state, outputs):
     """Each exactly-once result, atomic message and callback is stored once."""
-    has_worker = any(worker.kind in RESULT_KINDS for worker in state.workers.values())
+    has_worker = any(worker.kind in CALLBACK_KINDS and worker.group == MAIN for worker in state.workers.values())
     is_due = has_worker and not state.has_open_transaction
     for number, batch in list(state.batches.items()):
         if batch.has_ended and number in outputs:

@@ -60,6 +60,8 @@ class StartWorker(Step):
         kind = chance.choice((*KINDS, "elsewhere"))
         if state.has("results") and group == MAIN and chance.random() < 0.5:
             kind = chance.choice(RESULT_KINDS)
+        if state.has("results") and state.has("defaults") and group == MAIN and kind in ("run", "threads", "pattern"):
+            kind = "results"  # the others would need an option to discard the results
         if kind == "reader":
             return cls(next(run.numbers), kind, group, key=chance.choice(KEYS))
         has_timeout = state.has("handler_timeout") and kind in TIMED_KINDS
@@ -321,7 +323,9 @@ class Poll(Step):
         wait_s = COLD_READ_S if is_owed else 0.3
         if is_predictable:
             wait_s += run.site.patience_s
-        options = {"limit": self.limit, "wait": wait_s, "lease": self.lease_s, "attempts": ATTEMPTS}
+        options = {"limit": self.limit, "wait": wait_s, "lease": self.lease_s}
+        if not state.has("defaults"):
+            options["attempts"] = ATTEMPTS
         leases = await run.mq.leases.receive(TOPIC, group=self.group, **options)
         if len(leases) > self.limit:
             raise Mismatch("a poll exceeds its limit", len(leases))

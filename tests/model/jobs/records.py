@@ -15,10 +15,12 @@ KEYS = ("a", "b", "c")
 ALL = "*"  # in place of a key
 HOURLY = 1 / 3_600  # a rate that a key does not recover from while the model waits
 ATTEMPTS = 3
+DEFAULT_ATTEMPTS = 36
 HANDLER_TIMEOUT_S = 0.2
 POLLER = -1  # the holder of every timed lease
 
 RESULT_KINDS = ("results", "typed")
+CALLBACK_KINDS = (*RESULT_KINDS, "exactly_once", "batches")  # in the results group, these publish batches' callbacks
 COROUTINE_KINDS = ("run", "pattern", "exactly_once", *RESULT_KINDS)  # a cancellation interrupts their handlers
 TIMED_KINDS = (*COROUTINE_KINDS, "threads")  # these can have a ``handler_timeout``
 RECEIVER_KINDS = ("receiver", "reserver")

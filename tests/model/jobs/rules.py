@@ -11,6 +11,7 @@ from model.jobs.records import (
     ALL,
     ATTEMPTS,
     COROUTINE_KINDS,
+    DEFAULT_ATTEMPTS,
     HOURLY,
     MAIN,
     OTHER,
@@ -64,6 +65,10 @@ class JobModel(State, kw_only=True):
             self.groups.setdefault(name, Group())
 
     # Queries
+
+    @property
+    def attempts_max(self):
+        return DEFAULT_ATTEMPTS if self.has("defaults") else ATTEMPTS
 
     def job(self, number):
         return next((job for job in self.log if job.number == number and not job.uncommitted), None)
@@ -495,12 +500,13 @@ class JobModel(State, kw_only=True):
         elif verdict == "postpone":
             view.postponed = True
             view.not_before = self.step_began + wait_s
-        elif verdict in ("reject", "unencodable", "cyclic") or view.attempts + 1 >= ATTEMPTS:
+        elif verdict in ("reject", "unencodable", "cyclic") or view.attempts + 1 >= self.attempts_max:
             self.settle(job, group, "dead")
         else:
+            has_backoff = verdict == "raise" and self.has("defaults")
+            view.not_before = self.now + 2.0**view.attempts if has_backoff else self.step_began + wait_s
             view.attempts += 1
             view.postponed = False
-            view.not_before = self.step_began + wait_s
 
     def interrupt(self, job, group, *, is_stopping):
         """End an attempt that its worker has given up. Of the reasons that the manual has, two use an attempt."""
@@ -509,7 +515,8 @@ class JobModel(State, kw_only=True):
         if view.cancelled or view.revoked or is_stopping:
             self.finish(job, group, "release")
         elif view.times_out_at <= self.now + TIMEOUT_SLACK_S:
-            self.finish(job, group, "retry")
+            due_at = view.times_out_at + 2.0**view.attempts if self.has("defaults") else self.step_began
+            self.finish(job, group, "retry", due_at - self.step_began)
         elif worker.is_cut_off:
             view.crashes += 1
             view.suspect = True

@@ -136,8 +136,10 @@ class Consumer:
 
     async def _call_handlers(self):
         mq, step = self.mq, self._step
-        options = {"group": step.group, "attempts": ATTEMPTS, "concurrency": step.slots}
-        options |= {"stop": self._stop, "rebalance_timeout": GRACE_S, "backoff": "10ms"}
+        options = {"group": step.group, "concurrency": step.slots, "stop": self._stop, "rebalance_timeout": GRACE_S}
+        options |= self._unless_defaults(attempts=ATTEMPTS, backoff="10ms")
+        if step.kind in ("run", "threads", "pattern"):
+            options |= self._unless_defaults(results=False)
         options |= self._run.site.worker_options
         if step.has_timeout:
             options["handler_timeout"] = HANDLER_TIMEOUT_S
@@ -155,12 +157,13 @@ class Consumer:
             case "elsewhere":
                 await mq.run(self._handle, ELSEWHERE, **options)
             case _:
-                await mq.run(self._handle, TOPIC, results=step.kind == "results", **options)
+                await mq.run(self._handle, TOPIC, **options)
 
     async def _receive(self):
         step = self._step
         reserve = step.kind == "reserver"
-        options = {"group": step.group, "attempts": ATTEMPTS, "prefetch": step.slots, "reserve": reserve}
+        options = {"group": step.group, "prefetch": step.slots, "reserve": reserve}
+        options |= self._unless_defaults(attempts=ATTEMPTS)
         options |= self._run.site.worker_options
 
         async def pull():
@@ -178,8 +181,16 @@ class Consumer:
             async for message in queue:
                 self._finish(message, await self._begin(message))
 
-        async with self.mq.queue(TOPIC, self._step.key, group=self._step.group, attempts=ATTEMPTS) as queue:
+        options = self._unless_defaults(attempts=ATTEMPTS)
+        async with self.mq.queue(TOPIC, self._step.key, group=self._step.group, **options) as queue:
             await self._until_stopped(pull(queue))
+
+    def _unless_defaults(self, **options):
+        """Return the options. A program with defaults has none of them, and its backoffs have no jitter."""
+        if "defaults" not in self._run.program.features:
+            return options
+        self.mq._shell.chance = lambda: 0.5
+        return {}
 
     async def _until_stopped(self, coroutine):
         async with asyncio.TaskGroup() as tasks:

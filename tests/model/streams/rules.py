@@ -37,7 +37,6 @@ class Group(msgspec.Struct):
     is_rebalancing: bool = False  # during the present step
     before_reset: dict[int, Progress] = {}  # during the step of a reset, of which members may not have heard yet
     orders: dict[int, str] = {}  # the ``order`` of each member
-    iterating: set[int] = set()  # the members that use ``subscribe``, which continues no backoff
     progress: dict[int, Progress] = {}  # by message
     letters: list[int] = []
 
@@ -147,7 +146,7 @@ class StreamModel(State):
             progress.attempt += 1
         if attempt != progress.attempt:
             raise Mismatch("a message has the wrong attempt", number, f"{attempt} instead of {progress.attempt}")
-        if self.now < progress.due_at - 0.01 and worker not in group.iterating:
+        if self.now < progress.due_at - 0.01:
             raise Mismatch("a message starts during its backoff", number)
         group.progress[number] = Progress(holder=worker, attempt=attempt, deaths=progress.deaths)
 

@@ -41,8 +41,6 @@ class Member:
     def _join(self, _, group):
         group.exists = True
         group.orders[self._step.worker] = self._step.order
-        if self._step.kind == "subscription":
-            group.iterating.add(self._step.worker)
         group.rebalance()
 
     def _leave(self, *, killed=False):
