@@ -195,13 +195,14 @@ class _Reader:
         """Read as a member of a consumer group."""
         import asyncio
 
+        from corgi.client.consume.source import AttemptWithdrawn
+
         stop = asyncio.Event()
 
         async def show(message: Delivered[bytes]) -> None:
             if self._left is not None:
                 if self._left <= 0:
-                    message.retry()
-                    return
+                    raise AttemptWithdrawn  # the message returns to the consumer group, and uses no attempt
                 self._left -= 1
                 if not self._left:
                     stop.set()

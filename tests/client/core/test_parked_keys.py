@@ -45,17 +45,19 @@ class Consumer:
         cut = self.parked.cut_for(self.progress, heads, [at for rest in heads.values() for at in rest])
         if cut is not None:
             dropped = {head: [at for at in rest if at < cut] for head, rest in heads.items() if head < cut}
-            for offset in [at for offsets in dropped.values() for at in offsets]:
-                self.progress.done(offset)
-            self.parked.park(cut, {head: self.keys[head] for head in dropped}, filter(dropped.get, dropped))
+            keys = {head: self.keys[head] for head in dropped}
+            self.parked.park(self.progress, cut, keys, {head: some for head, some in dropped.items() if some})
 
     def restart(self, _):
-        offset, ranges = self.parked.checkpoint(self.progress)
+        offset, ranges = checkpoint = self.parked.checkpoint(self.progress)
         assert {at for first, end in ((0, offset), *ranges) for at in range(first, end)} <= self.finished
         bounds = [offset, *[bound for one in ranges for bound in one]]
         assert bounds == sorted(set(bounds))
-        notes = notes_of(offset, self.progress, AttemptCounts(), self.parked)
-        self.progress, self.parked = Progress(offset, ranges), decode_notes(encode_notes(notes, 7), 7).parked_keys()
+        notes = notes_of(checkpoint, self.progress, AttemptCounts(), self.parked)
+        self.progress, self.parked = (
+            Progress(offset, ranges),
+            decode_notes(encode_notes(notes, checkpoint), checkpoint).parked_keys(),
+        )
 
 
 @given(
@@ -76,13 +78,14 @@ def test_largest_notes_fit_in_the_metadata():
     offsets = range(base, base + step * 2 * COUNTS_MAX, step)
     counts = AttemptCounts([(offset, Count(1000, 2**32 - 1, Mark.WITH_OTHERS)) for offset in offsets], 1)
     parked = ParkedKeys(offsets[-1], [(offset, 2**64 - 1 - offset) for offset in offsets[:PARKED_MAX]])
-    notes = notes_of(base, Progress(base), counts, parked)
-    metadata = encode_notes(notes, 2**60)
+    checkpoint = base, ((offsets[-1] - 1, offsets[-1]),)
+    notes = notes_of(checkpoint, Progress(base), counts, parked)
+    metadata = encode_notes(notes, checkpoint)
     assert len(metadata) <= METADATA_CHARS_MAX
-    assert decode_notes(metadata, 2**60) == notes
+    assert decode_notes(metadata, checkpoint) == notes
 
 
 def test_foreign_or_outdated_metadata_has_no_notes():
-    notes = notes_of(0, Progress(0), AttemptCounts([(3, Count(2))]), ParkedKeys())
-    for metadata in ("", "text", "corgi-notes:é", "corgi-notes:abc", encode_notes(notes, 4)):
-        assert decode_notes(metadata, 5) is NO_NOTES
+    notes = notes_of((0, ()), Progress(0), AttemptCounts([(3, Count(2))]), ParkedKeys())
+    for metadata in ("", "text", "corgi-notes:é", "corgi-notes:abc", encode_notes(notes, (0, ((1, 9),)))):
+        assert decode_notes(metadata, (0, ((1, 5),))) is NO_NOTES

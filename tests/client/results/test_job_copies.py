@@ -28,7 +28,7 @@ async def reject_all(mq, reason="broken", group=GROUP):
 
 async def acknowledge_all(mq):
     handled = []
-    await mq.run(handled.append, TOPIC, group=GROUP, until_idle=True)
+    await mq.run(handled.append, TOPIC, group=GROUP, results=False, until_idle=True)
     return handled
 
 

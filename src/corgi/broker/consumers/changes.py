@@ -264,7 +264,7 @@ def _check_unlocked(partitions: Iterable[PartitionCursors]) -> None:
 
 def _check_not_in_database(name: str, partitions: Iterable[PartitionCursors]) -> None:
     """Refuse a reset that the consumers would ignore. The message has the remedy, because hints are not sent."""
-    if any(cursor.metadata == DATABASE_NOTE for one in partitions for cursor in one.cursors.values()):
+    if any(cursor.metadata.startswith(DATABASE_NOTE) for one in partitions for cursor in one.cursors.values()):
         raise CorgiError(
             "invalid-argument",
             f"the consumer group {name!r} keeps its offsets in a database, so a reset would have no effect; "

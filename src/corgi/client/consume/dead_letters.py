@@ -228,7 +228,7 @@ async def publish_batch(
 
 def restore_retry(message: Delivered[Any], now_s: float) -> float:
     """Set the attempt number of a record from the retry topic, and return the seconds until it is due."""
-    message.attempt = max(number_in(message, letters.ATTEMPT), 1)
+    message.attempt = max(number_in(message, letters.ATTEMPT), message.attempt)
     return max(number_in(message, letters.NOT_BEFORE), 0) / 1000 - now_s
 
 

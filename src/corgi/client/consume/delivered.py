@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from corgi.client.arguments import Duration
     from corgi.client.core.routing import TopicRoute
     from corgi.client.publish.transactions import Part
-    from corgi.wire.group_messages import CommitEntry, Unit
+    from corgi.wire.group_messages import Assigned, CommitEntry, CursorInfo, Unit
 
 V = TypeVar("V")
 logger = logging.getLogger("corgi.client")
@@ -339,15 +339,15 @@ class AssignedUnit:
         finished: Messages whose results wait for the next commit.
         handed: At most once, the messages that wait for the next commit before they are delivered.
         failing: The messages that hold their lanes during retries. The runner lists only those that it may park.
-        metadata: What another kind of consumer has stored with the checkpoint. It is kept while there are no notes.
+        metadata: The text that is stored with the checkpoint, without the notes.
         notes: The notes of the last commit, or those that the unit started with.
     """
 
     __slots__ = (
-        "batched", "committed", "counts", "failing", "finished", "full", "handed", "has_copies", "in_flight",
-        "is_added", "keeper", "lanes", "metadata", "not_before_ms", "notes", "owner_epoch", "parked", "partition",
-        "progress", "ready", "reset", "retry_at", "running", "sending", "slice", "start", "state", "topic", "topic_id",
-        "version",
+        "batched", "committed", "counts", "failing", "finished", "full", "handed", "has_copies",
+        "head_offsets", "in_flight", "is_added", "keeper", "lanes", "metadata", "not_before_ms", "notes",
+        "owner_epoch", "parked", "partition", "progress", "ready", "reset", "retry_at", "running", "sending", "slice",
+        "start", "state", "topic", "topic_id", "version",
     )  # fmt: skip
 
     def __init__(
@@ -359,10 +359,13 @@ class AssignedUnit:
         self.topic_id, self.partition, self.slice = key
         self.is_added = False
         self.owner_epoch = owner_epoch
-        self.take_cursor(version, metadata)
+        self.version = version
+        self.metadata = metadata
+        self.notes = NO_NOTES
         self.counts = AttemptCounts()
         self.parked = ParkedKeys()
         self.failing: dict[int, Delivered[Any]] = {}
+        self.head_offsets: dict[bytes | None, int] = {}  # of the failing messages by key, for an iterator
         self.state = UnitState.STARTING
         self.progress = Progress(0)
         self.committed: Checkpoint | None = None
@@ -389,11 +392,11 @@ class AssignedUnit:
         """Return whether messages of this unit may be started."""
         return self.state is UnitState.ACTIVE
 
-    def take_cursor(self, version: int, metadata: str) -> None:
+    def take_cursor(self, cursor: Assigned | CursorInfo) -> None:
         """Record the cursor that the unit starts from."""
-        self.version = version
-        self.notes = decode_notes(metadata, version)
-        self.metadata = "" if metadata.startswith(PREFIX) else metadata
+        self.version = cursor.version
+        self.notes = decode_notes(cursor.metadata, (cursor.offset, cursor.ranges))
+        self.metadata = cursor.metadata.partition(PREFIX)[0]
 
     def begin(
         self, offset: int, ranges: tuple[Range, ...] = (), notes: UnitNotes = NO_NOTES, suspects_end: int = 0

@@ -52,7 +52,7 @@ class Batch(list[Delivered[V]], Generic[V]):
             unit: AssignedUnit = message.held
             if message.verdict is not None:
                 continue
-            if message.offset in unit.failing:
+            if message.offset in unit.counts.by_offset and message.offset in unit.progress.open:
                 message.ack()
             elif unit.progress.open.pop(message.offset, None) is None:
                 missing += not unit.keeper.at_most_once

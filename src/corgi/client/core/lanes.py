@@ -70,9 +70,6 @@ class Lanes(Generic[T]):
         self.waiting = 0
         return found
 
-    def __contains__(self, key: Hashable) -> bool:
-        return key in self._lanes
-
     def __len__(self) -> int:
         """Return the number of keys with a running item."""
         return len(self._lanes)

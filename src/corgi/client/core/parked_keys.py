@@ -4,19 +4,22 @@ A key's *head* is its failing message, and its *followers* wait behind that. The
 the ranges of its checkpoint, and so stop the partition.
 
 1. The consumer *parks* the failing keys: it drops their followers below the *cut*, the first other unfinished message.
-2. Its checkpoint then stays at the oldest head, and has no range below the cut. So it covers no dropped message.
+2. Its checkpoint then stays at the oldest head. Below the cut it covers only the last complete offset, the *anchor*.
 3. The notes of that checkpoint say what its ranges cannot: everything below ``end`` is complete, except each parked key
    from some offset on.
 4. When a head is finished, the unit starts again at its checkpoint, as for a new owner, and skips what is complete.
 
-Invariant: a reader that ignores the notes repeats messages, and loses none.
+Invariants: a reader that ignores the notes repeats messages, and loses none. The notes say nothing beyond the
+checkpoint's last range, so a copy of the topic that has all its ranges also has the messages that the notes cover.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
+from itertools import chain
 
+from corgi.base.offset_ranges import union
 from corgi.client.core.progress import RANGES_MAX, Progress, Range
 
 PARKED_MAX = 100  # per unit; their notes must fit in a checkpoint's metadata
@@ -26,13 +29,14 @@ Unfinished = tuple[int, int | None]  # an offset, and the digest of the key whos
 class ParkedKeys:
     """The parked keys of one unit, including those of earlier owners. Nothing is known from ``end`` on."""
 
-    __slots__ = ("_cut", "_heads", "_keyless", "_keys", "_with_dropped", "end")
+    __slots__ = ("_anchor", "_cut", "_heads", "_keyless", "_keys", "_with_dropped", "end")
 
     def __init__(self, end: int = 0, unfinished: Iterable[Unfinished] = ()) -> None:
         self.end = end
         self._keys: dict[int, int] = {}  # the first unfinished offset, by digest
         self._keyless: set[int] = set()
         self._cut = 0
+        self._anchor = -1
         self._heads: dict[int, int | None] = {}  # the digests of this owner's heads, by offset
         self._with_dropped: set[int] = set()  # the heads whose followers must be read again
         self._add(unfinished)
@@ -57,14 +61,23 @@ class ParkedKeys:
                 break
         return cut if cut > self._cut and min(waiting, default=cut) < cut else None
 
-    def park(self, cut: int, heads: Mapping[int, bytes | None], with_dropped: Iterable[int]) -> None:
-        """Record that only these ``heads`` and their followers are unfinished below the cut. The values are keys."""
+    def park(
+        self, progress: Progress, cut: int, heads: Mapping[int, bytes | None], dropped: Mapping[int, Sequence[int]]
+    ) -> None:
+        """Drop followers from ``progress``. Below the cut, only they and the ``heads`` are unfinished.
+
+        ``heads`` has the key of each, and ``dropped`` the followers of those that have any.
+        """
+        complete = (offset for offset in range(cut - 1, self._cut - 1, -1) if offset not in progress.open)
+        self._anchor = next(complete, self._last_complete(progress))
+        for offset in chain(*dropped.values()):
+            progress.done(offset)
         self._cut, self.end = cut, max(self.end, cut)
         still_unread = self._keys.items() if cut < self.end else ()
         self._keys = {digest: max(first, cut) for digest, first in still_unread}
         self._keyless = {offset for offset in self._keyless if offset >= cut}
         self._heads = {offset: None if key is None else _digest(key) for offset, key in heads.items()}
-        self._with_dropped.update(with_dropped)
+        self._with_dropped.update(dropped)
         self._add(self._heads.items())
 
     def checkpoint(self, progress: Progress) -> tuple[int, tuple[Range, ...]]:
@@ -74,7 +87,9 @@ class ParkedKeys:
             return offset, ranges
         first_unfinished = min(offset, *[head + (head not in progress.open) for head in self._with_dropped])
         above_cut = [(max(first, self._cut), end) for first, end in ((0, offset), *ranges) if end > self._cut]
-        return first_unfinished, tuple(above_cut[:RANGES_MAX])
+        anchor = self._last_complete(progress)
+        (_, offset), *rest = union([(-1, first_unfinished), (anchor, anchor + 1)], above_cut)
+        return offset, tuple(rest[:RANGES_MAX])
 
     def unfinished(self, progress: Progress) -> list[Unfinished]:
         """Return what is unfinished below ``end``, unless the checkpoint covers it."""
@@ -82,6 +97,9 @@ class ParkedKeys:
         keys = self._keys | {digest: head + 1 for head, digest in finished.items() if digest is not None}
         keyless = [(offset, None) for offset in sorted(self._keyless - finished.keys())]
         return [*[(first, digest) for digest, first in keys.items()], *keyless]
+
+    def _last_complete(self, progress: Progress) -> int:
+        return max([self._anchor, *[head for head in self._heads if head not in progress.open]])
 
     def _add(self, unfinished: Iterable[Unfinished]) -> None:
         for offset, digest in unfinished:

@@ -33,6 +33,11 @@ class Progress:
         # Offsets that no later commit may report as handled: never handed out here, or reported already.
         self._accounted = list(committed(offset, tuple(self._restored)))
 
+    @property
+    def unread_ranges(self) -> int:
+        """The completed ranges that reading has not passed yet. Each has a place in the checkpoint."""
+        return len(self._restored)
+
     def register_received(self, offsets: Sequence[int], position: int) -> Sequence[int]:
         """Register received records and advance to ``position``. Return the offsets that are not already complete.
 

@@ -1,22 +1,24 @@
 """What a unit's next owner needs besides the checkpoint: attempt counts and parked keys. It is the cursor's metadata.
 
-The notes name the version of the cursor that they were committed with. So a reset, or a commit of a consumer that only
-passes the metadata on, makes them void.
+The notes have a digest of their checkpoint. So they are void once a consumer that only passes the metadata on has moved
+it, and in a copy of the topic that lacks some of its messages.
 """
 
 from __future__ import annotations
 
 from base64 import b85decode, b85encode
+from hashlib import blake2b
 from typing import NamedTuple
 
 import msgspec
 
 from corgi.client.core.attempt_counts import AttemptCounts, Count
 from corgi.client.core.parked_keys import ParkedKeys, Unfinished
-from corgi.client.core.progress import Progress
+from corgi.client.core.progress import Progress, Range
 from corgi.wire.group_bounds import METADATA_CHARS_MAX
 
 COUNTS_MAX = 100  # the oldest messages keep their counts; the others would start again at 1
+LABEL_CHARS_MAX = 64
 PREFIX = "corgi-notes:"
 
 
@@ -36,36 +38,44 @@ class UnitNotes(NamedTuple):
 
 
 NO_NOTES = UnitNotes()
-_decode = msgspec.msgpack.Decoder(tuple[int, UnitNotes]).decode
+Checkpoint = tuple[int, tuple[Range, ...]]
+_decode = msgspec.msgpack.Decoder(tuple[bytes, UnitNotes]).decode
 
 
-def notes_of(offset: int, progress: Progress, counts: AttemptCounts, parked: ParkedKeys) -> UnitNotes:
-    """Return the notes for a checkpoint at ``offset``."""
+def notes_of(checkpoint: Checkpoint, progress: Progress, counts: AttemptCounts, parked: ParkedKeys) -> UnitNotes:
+    """Return the notes for a checkpoint."""
+    base, ranges = checkpoint
     oldest = counts.unfinished(progress)[:COUNTS_MAX] if counts.by_offset else []
-    is_parked = parked.end > offset
-    if not oldest and not is_parked:
+    parked_end = min(parked.end, ranges[-1][1]) if ranges else base
+    if not oldest and parked_end <= base:
         return NO_NOTES
-    unfinished = parked.unfinished(progress) if is_parked else []
+    unfinished = parked.unfinished(progress) if parked_end > base else []
     return UnitNotes(
-        offset,
-        tuple([(at - offset, count) for at, count in oldest]),
-        max(0, parked.end - offset),
-        tuple([(at - offset, digest) for at, digest in unfinished]),
+        base,
+        tuple([(at - base, count) for at, count in oldest]),
+        max(0, parked_end - base),
+        tuple([(at - base, digest) for at, digest in unfinished]),
     )
 
 
-def encode_notes(notes: UnitNotes, version: int) -> str:
-    """Return the metadata for a commit that creates this version of its cursor."""
-    text = PREFIX + b85encode(msgspec.msgpack.encode((version, notes))).decode()
-    return encode_notes(notes._replace(counts=()), version) if len(text) > METADATA_CHARS_MAX and notes.counts else text
+def encode_notes(notes: UnitNotes, checkpoint: Checkpoint, label: str = "") -> str:
+    """Return the metadata for a commit of this checkpoint. It begins with the ``label``, unless that is long."""
+    label = label if len(label) <= LABEL_CHARS_MAX else ""
+    text = label + PREFIX + b85encode(msgspec.msgpack.encode((_digest(checkpoint), notes))).decode()
+    is_too_long = len(text) > METADATA_CHARS_MAX and notes.counts
+    return encode_notes(notes._replace(counts=()), checkpoint, label) if is_too_long else text
 
 
-def decode_notes(metadata: str, version: int) -> UnitNotes:
-    """Return the notes in the metadata of a cursor with this version, if it has valid ones."""
-    if not metadata.startswith(PREFIX):
+def decode_notes(metadata: str, checkpoint: Checkpoint) -> UnitNotes:
+    """Return the notes in the metadata of a cursor with this checkpoint, if it has valid ones."""
+    if PREFIX not in metadata:
         return NO_NOTES
     try:
-        written_for, notes = _decode(b85decode(metadata.removeprefix(PREFIX)))
+        digest, notes = _decode(b85decode(metadata.rpartition(PREFIX)[2]))
     except ValueError:  # a Kafka client can commit any text
         return NO_NOTES
-    return notes if written_for == version else NO_NOTES
+    return notes if digest == _digest(checkpoint) else NO_NOTES
+
+
+def _digest(checkpoint: Checkpoint) -> bytes:
+    return blake2b(msgspec.msgpack.encode(checkpoint), digest_size=8).digest()

@@ -92,7 +92,7 @@ class Retry(msgspec.Struct, forbid_unknown_fields=True):
 
     Attributes:
         receipt: The message's receipt.
-        delay: The time until the next attempt, at most `30d`. By default 100 ms, doubling up to 30 s.
+        delay: The time until the next attempt, at most `30d`. By default 1 s, doubling up to 1 h.
         reason: The error, for the message's trace.
     """
 

@@ -3,22 +3,35 @@
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 from tests.client.consume.runner_variants import MemoryStore
 
 import corgi
+from corgi.cli import sub
 from corgi.client.consume.partitions import parking, streams
 from waiting import eventually
 
-DAY_S = 86_400
+
+async def iterate(mq, handler, topic, *, stop, semantics="at_least_once", **options):
+    async def consume():
+        async for message in messages:
+            async with message:
+                await handler(message)
+
+    async with mq.subscribe(topic, semantics=semantics, **options) as messages, asyncio.TaskGroup() as tasks:
+        consuming = tasks.create_task(consume())
+        await stop.wait()
+        consuming.cancel()
 
 
 @asynccontextmanager
 async def worker(mq, handler, topic, *, run="run", **options):
     """Run a worker with a client of its own during the block. It yields a function that kills it."""
     client, stop = await corgi.connect(mq.servers), asyncio.Event()
-    running = asyncio.create_task(getattr(client, run)(handler, topic, group="g", stop=stop, **options))
+    consume = partial(iterate, client) if run == "iterate" else getattr(client, run)
+    running = asyncio.create_task(consume(handler, topic, group="g", stop=stop, **options))
 
     def kill():
         client._shell.kill()
@@ -36,7 +49,8 @@ async def dead_letters(mq, topic):
     return [letter async for letter in mq.dead_letters(topic, group="g").unresolved()]
 
 
-async def test_attempts_and_backoff_survive_a_restart(mq, name):
+@pytest.mark.parametrize("run", ["run", "iterate"])
+async def test_attempts_and_backoff_survive_a_restart(mq, name, run):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"bad", key="k")
     now, attempts = asyncio.get_running_loop().time, []
@@ -46,22 +60,11 @@ async def test_attempts_and_backoff_survive_a_restart(mq, name):
         raise ConnectionError
 
     for _ in range(30):
-        async with worker(mq, fail, name, attempts=3, backoff="20s"):
+        async with worker(mq, fail, name, run=run, attempts=3, backoff="20s"):
             await asyncio.sleep(3)
     assert [number for number, _ in attempts] == [1, 2, 3]
     assert attempts[1][1] - attempts[0][1] > 13
     assert [letter.attempts for letter in await dead_letters(mq, name)] == [3]
-
-
-async def test_iteration_continues_the_attempts(mq, name):
-    await mq.topics.create(name, partitions=1)
-    await mq.publish(name, b"bad")
-    attempts = []
-    for _ in range(3):
-        async with mq.subscribe(name, group="g") as messages, await anext(messages) as message:
-            attempts.append(message.attempt)
-            raise ConnectionError
-    assert attempts == [1, 2, 3]
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
@@ -99,7 +102,15 @@ async def test_reset_forgets_the_attempts(mq, name):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"run": "run_batches"}, {"order": "none"}, {"semantics": "exactly_once"}, {"instance": "one"}]
+    "options",
+    [
+        {},
+        {"run": "run_batches"},
+        {"run": "iterate"},
+        {"order": "none"},
+        {"semantics": "exactly_once"},
+        {"instance": "one"},
+    ],
 )
 async def test_only_the_message_that_crashes_workers_is_dead_lettered(mq, name, options):
     await mq.topics.create(name, partitions=2)
@@ -147,6 +158,19 @@ async def test_message_that_crashes_a_database_consumer_is_dead_lettered(mq, nam
     assert [letter.attempts for letter in await dead_letters(mq, name)] == [2]
 
 
+async def test_reset_of_a_failing_database_consumer_is_refused(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"bad")
+
+    async def fail(_):
+        raise ValueError
+
+    async with worker(mq, MemoryStore({}, fail, 1), name, run="run_in"):
+        await asyncio.sleep(5)
+    with pytest.raises(corgi.CorgiError, match="in a database"):
+        await mq.groups.reset("g", name, "latest")
+
+
 async def test_graceful_stop_of_a_suspect_uses_no_attempt(mq, name):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"slow")
@@ -171,9 +195,9 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(parking, "FOLLOWERS_MIN", 10)
 
 
-@pytest.mark.parametrize("semantics", ["at_least_once", "exactly_once"])
+@pytest.mark.parametrize("options", [{}, {"semantics": "exactly_once"}, {"run": "iterate"}])
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_failing_keys_stall_no_other_key(mq, name, small_limits, semantics, restarts):
+async def test_failing_keys_stall_no_other_key(mq, name, small_limits, options, restarts):
     await mq.topics.create(name, partitions=1)
     keys = [b"a", b"b", b"good", None, b"fine"]
     for first in range(0, 600, 20):
@@ -186,7 +210,7 @@ async def test_failing_keys_stall_no_other_key(mq, name, small_limits, semantics
         handled[message.key].append(message.offset)
 
     async def run_until(condition):
-        async with worker(mq, handle, name, semantics=semantics, backoff_max="4s", attempts=1000):
+        async with worker(mq, handle, name, backoff_max="4s", attempts=1000, **options):
             await eventually(condition, lambda: Counter({key: len(one) for key, one in handled.items()}), timeout_s=99)
 
     async def heal():
@@ -201,7 +225,7 @@ async def test_failing_keys_stall_no_other_key(mq, name, small_limits, semantics
 
     healing = asyncio.create_task(heal())
     while restarts and not healing.done():
-        async with worker(mq, handle, name, semantics=semantics, backoff_max="4s", attempts=1000):
+        async with worker(mq, handle, name, backoff_max="4s", attempts=1000, **options):
             await asyncio.sleep(7)
     await run_until(is_finished)
     await healing
@@ -226,3 +250,45 @@ async def test_checkpoint_covers_no_parked_message(mq, name, small_limits):
     [unit] = (await mq.groups.describe("g")).units
     assert (unit.checkpoint, unit.ahead <= 30) == (0, True)
     assert unit.lag >= 100
+
+
+@pytest.mark.long
+async def test_results_are_not_repeated_when_ranges_fill_the_checkpoint(mq, name):
+    """After the rewind for "a", the stored ranges and those between the followers of "b" exceed their limit."""
+    await mq.topics.create(name, partitions=1)
+    await mq.topics.create("out", colocate_with=name)
+    keys = [b"a", b"b", b"c", b"good"] * 600 + [b"slow"] + [b"b", b"good"] * 1_100
+    await mq.publish_many(name, [(key, b"%d" % offset) for offset, key in enumerate(keys)])
+    now = asyncio.get_running_loop().time
+    failing_until = {0: now() + 10, 1: now() + 55, 2: now() + 10}
+    slow_s = {4: 25, keys.index(b"slow"): 40}
+
+    async def handle(message):
+        if now() < failing_until.get(message.offset, 0):
+            raise ConnectionError
+        await asyncio.sleep(slow_s.get(message.offset, 0))
+        return "out", message.value
+
+    for duration_s in (55, 120):
+        async with worker(mq, handle, name, semantics="exactly_once", backoff_max="4s") as kill:
+            await asyncio.sleep(duration_s)
+            kill()
+    assert sorted([int(result.value) async for result in mq.replay("out")]) == list(range(len(keys)))
+
+
+async def test_idle_run_does_not_wait_out_an_earlier_backoff(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"bad")
+    async with worker(mq, lambda _: 1 / 0, name, backoff="1h"):
+        await asyncio.sleep(3)
+    async with asyncio.timeout(60):  # virtual time
+        assert (await mq.run(lambda _: None, name, group="g", until_idle=True)).handled == 1
+
+
+async def test_sub_with_a_count_uses_no_attempt_of_later_messages(mq, name, capsysbinary):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, ["0", "1", "2", "3"])
+    for _ in range(4):
+        reader = sub._Reader(sub._Printer(lambda message: message.value, None), 1, on_terminal=False)
+        await reader.consume(mq, name, "earliest", "g", 1)
+    assert capsysbinary.readouterr().out.split() == [b"0", b"1", b"2", b"3"]

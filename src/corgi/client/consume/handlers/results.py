@@ -90,14 +90,14 @@ class Results:
 
 def has_results(returned: object, handled: Sequence[Message[Any]]) -> bool:
     """Return whether a handler's return value has the form of results. The ``handled`` messages themselves are none."""
-    if isinstance(returned, GeneratorType | AsyncGeneratorType):  # its code has not even run
+    if isinstance(returned, GeneratorType | AsyncGeneratorType | map):  # its code has not even run
         return True
     if isinstance(returned, Message):
         return all((one.topic, one.offset) != (returned.topic, returned.offset) for one in handled)
     if not isinstance(returned, list | tuple):
         return False
     is_pair = isinstance(returned, tuple) and len(returned) in (2, 3) and isinstance(returned[0], str)
-    if is_pair and isinstance(returned[1], bytes | str):
+    if is_pair and isinstance(returned[1], bytes | str | None):
         return True
     return any(has_results(one, handled) for one in returned[:1])
 

@@ -76,7 +76,7 @@ class Verdict(NamedTuple):
     Attributes:
         receipt: The message's receipt.
         action: `"ack"`, `"retry"`, `"reject"` or `"extend"`. A retry of the last attempt rejects the message.
-        after: For a retry, its delay: at most 30 days, and by default 100 ms, doubling up to 30 s. For an extension,
+        after: For a retry, its delay: at most 30 days, and by default 1 s, doubling up to 1 h. For an extension,
             the time from now until the lease ends: at most 12 hours.
         reason: The error, for the trace or the dead letter.
     """

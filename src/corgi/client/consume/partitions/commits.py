@@ -27,7 +27,7 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
     for one in taken:
         unit.progress.done(one.offset)
     offset, ranges = checkpoint = unit.parked.checkpoint(unit.progress)
-    notes = notes_of(offset, unit.progress, unit.counts, unit.parked)
+    notes = notes_of(checkpoint, unit.progress, unit.counts, unit.parked)
     if checkpoint == unit.committed and notes == unit.notes and not taken and not unit.reset and not unit.handed:
         return None
     unit.notes = notes
@@ -41,7 +41,7 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
         unit.version,
         Offset(offset),
         ranges,
-        unit.metadata if notes is NO_NOTES else encode_notes(notes, unit.version + 1),
+        unit.metadata if notes is NO_NOTES else encode_notes(notes, checkpoint, unit.metadata),
         unit.reset,
         _detail(unit, checkpoint, taken),
     )

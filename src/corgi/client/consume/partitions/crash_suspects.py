@@ -33,7 +33,8 @@ class CrashSuspects:
     async def start(self, message: Delivered[Any]) -> bool:
         """Wait until a suspect may run, and its mark is committed. Return whether it is still held."""
         unit, offset = suspect = message.held, message.offset
-        await self._enter(suspect, alone=offset in unit.counts.crashed)
+        if suspect not in self._running:  # otherwise an earlier call was cancelled
+            await self._enter(suspect, alone=offset in unit.counts.crashed)
         self._running.add(suspect)
         if is_held(message):
             unit.counts.start(offset)

@@ -34,6 +34,7 @@ from corgi.client.consume.partitions.idle_warnings import warn_while_idle
 from corgi.client.consume.partitions.pending_results import until_stored
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.partitions.streams import Streams
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.membership import Membership
 from corgi.client.core.subscriber import Start
@@ -214,6 +215,11 @@ class GroupMember:
         unit.counts.fail(message.offset, message.attempt, ceil(self._shell.wall() + delay_s))
         self.committer.touch(unit)
 
+    def backoff_left_s(self, message: Delivered[Any], policy: RetryPolicy) -> float:
+        """Return for how long a message that an earlier owner has failed must still wait, within this one's policy."""
+        unit: AssignedUnit = message.held
+        return min(unit.counts.of(message.offset).due_s - self._shell.wall(), policy.backoff_max_s)
+
     async def commit_now(self, unit: AssignedUnit) -> None:
         """Wait until the unit's present progress and notes are committed, or the unit is gone."""
         version = unit.version + 1 + (unit.in_flight is not None)
@@ -270,6 +276,7 @@ class GroupMember:
             self._listener.dropped(unit)
             unit.lanes = type(unit.lanes)()
             unit.failing.clear()
+            unit.head_offsets.clear()
             unit.finished.clear()
             unit.handed.clear()
             unit.begin(offset)
@@ -418,6 +425,7 @@ class GroupMember:
         unit = AssignedUnit(
             self._settler, assigned.name, key, assigned.owner_epoch, assigned.version, assigned.metadata
         )
+        unit.take_cursor(assigned)
         unit.is_added = assigned.is_added
         self.units[key] = unit
         self.handovers += 1

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Sequence
+from itertools import islice, takewhile
 from math import inf
 from operator import attrgetter
 from typing import Any, Final
@@ -38,10 +39,13 @@ from corgi.client.consume.delivered import (
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.runner import Decode, decoded_value
 from corgi.client.consume.options import ConsumeOptions
+from corgi.client.consume.partitions.crash_suspects import CrashSuspects, give_up, has_crashed, is_exhausted
 from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.partitions.parking import park_failing_keys
 from corgi.client.consume.partitions.streams import OPEN_MAX
 from corgi.client.consume.retry_policy import Rejected, RetryRequested, error_text
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
+from corgi.client.core.unit_notes import COUNTS_MAX
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
@@ -74,7 +78,9 @@ class GroupIteration:
         self._abandoned = False
         self._ending: asyncio.Task[None] | None = None
         self._yielded_at = shell.loop.time()
+        self._suspected: deque[Delivered[Any]] = deque()  # these join ``waiting`` once their starts are committed
         self.member = GroupMember(shell, options, self, self)
+        self._suspects = CrashSuspects(shell, self.member)
 
     # Delivery
 
@@ -84,7 +90,8 @@ class GroupIteration:
         if not self.at_most_once:
             if unit.state is not UnitState.ACTIVE or message.offset not in unit.progress.open:
                 return False
-            if unit.failing and self._waits_for_its_key(message):
+            if (unit.failing or message.attempt > 1) and self._is_held_back(message):
+                self._suspects.end(unit, message.offset)
                 return False
             unit.running += 1
         if self._decode is not None:
@@ -98,13 +105,11 @@ class GroupIteration:
     async def more(self) -> bool:
         """Wait until there are waiting messages. Return False if the subscription is closed."""
         while not self._closed:
-            messages = self.member.take() if self._uncommitted < OPEN_MAX else None
-            if messages and self.at_most_once:
-                self._uncommitted += len(messages)
-                self.member.commit_first(messages)
+            if self._suspected and not self.waiting:
+                await self._start_suspects()
+            messages = [] if self._suspected else self.member.take() if self._uncommitted < OPEN_MAX else None
+            if self._keep(messages):
                 continue
-            if messages:
-                self.waiting.extend(messages)
             if self.waiting:
                 if self._shell.loop.time() - self._yielded_at > YIELD_S:
                     await asyncio.sleep(0)
@@ -117,6 +122,26 @@ class GroupIteration:
             await self.wait()
             self._yielded_at = self._shell.loop.time()
         return False
+
+    def _keep(self, messages: Sequence[Delivered[Any]] | None) -> bool:
+        """Queue what ``take`` has returned. Return True if there is more to do before anything can be delivered."""
+        units = self.member.units.values()
+        if not messages:
+            return bool(self._retries) and park_failing_keys(self.member, units, at_limit=messages is None)
+        if self.at_most_once:
+            self._uncommitted += len(messages)
+            self.member.commit_first(messages)
+            return True
+        has_suspects = any(unit.counts.restored_end for unit in units) and any(one._suspect for one in messages)
+        (self._suspected if has_suspects else self.waiting).extend(messages)
+        return has_suspects
+
+    async def _start_suspects(self) -> None:
+        """Let the next suspects be delivered: one that has crashed a worker, or several others."""
+        together = list(takewhile(lambda one: not has_crashed(one), islice(self._suspected, COUNTS_MAX)))
+        messages = together or [self._suspected[0]]
+        await asyncio.gather(*[self._suspects.start(one) for one in messages if one._suspect and is_held(one)])
+        self.waiting.extend([self._suspected.popleft() for _ in messages])
 
     async def wait(self) -> None:
         self._shell.check_loop()
@@ -135,7 +160,7 @@ class GroupIteration:
         self._closed = True
         self._changed.set()
         for unit in list(self.member.units.values()):
-            self._uncommit_undelivered(unit)
+            self.drained(unit)
         self.waiting.clear()
         for timer in self._retries.values():
             timer.cancel()
@@ -154,6 +179,7 @@ class GroupIteration:
         self._changed.set()
 
     def drained(self, unit: AssignedUnit) -> None:
+        self._suspects.end_all(unit)
         self._uncommit_undelivered(unit)
 
     def dropped(self, unit: AssignedUnit) -> None:
@@ -161,12 +187,14 @@ class GroupIteration:
             self._warn_unsettled("they will be redelivered", unit.running)
         unit.running = 0
         self._failures.refresh_topics()
-        self._uncommit_undelivered(unit)
+        self.drained(unit)
         self._close_if_abandoned()
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
         self._uncommitted -= len(commit.handed)
         self.waiting.extend(commit.handed)
+        if unit.failing:
+            park_failing_keys(self.member, (unit,), at_limit=False)
         if self._closed or not unit.may_begin():
             self._uncommit_undelivered(unit)
         self._changed.set()
@@ -187,7 +215,7 @@ class GroupIteration:
         if message.verdict is not REQUEUED:
             unit.running -= 1
         message.verdict = ACKNOWLEDGED
-        if unit.failing:
+        if unit.counts.by_offset:
             self._release_key(message)
         self.finished(unit)
 
@@ -208,15 +236,12 @@ class GroupIteration:
         return is_held(message)
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        unit: AssignedUnit = message.held
+        self._suspects.end(unit, message.offset)
         self.member.count_failure(message, delay_s)
         message.verdict = REQUEUED
-        message.held.running -= 1
-        again = replace(message, value=stored_value(message), attempt=message.attempt + 1, verdict=None)
-        unit: AssignedUnit = message.held
-        if message.key is not None and message.offset not in unit.failing and unit.lanes.enter(message.key, again):
-            unit.failing[message.offset] = again
-        if message.key is None or message.offset in unit.failing:  # otherwise it follows an earlier failure of its key
-            self._retries[id(again)] = self._shell.loop.call_later(delay_s, self._resume, again)
+        unit.running -= 1
+        self._retry(replace(message, value=stored_value(message), attempt=message.attempt + 1, verdict=None), delay_s)
         self.finished(unit)
 
     async def commit(
@@ -230,22 +255,57 @@ class GroupIteration:
 
     # Internals
 
-    def _waits_for_its_key(self, message: Delivered[Any]) -> bool:
+    def _retry(self, message: Delivered[Any], delay_s: float) -> None:
+        """Deliver a message after a delay, and the later ones of its key after it."""
+        unit: AssignedUnit = message.held
+        if message.key is None:
+            unit.failing[message.offset] = message
+        elif message.key not in unit.head_offsets:
+            unit.failing[message.offset] = message
+            unit.head_offsets[message.key] = message.offset
+            unit.lanes.enter(message.key, message)
+        elif self._follows_a_retry(message):
+            return
+        self._retries[id(message)] = self._shell.loop.call_later(delay_s, self._resume, message)
+
+    def _follows_a_retry(self, message: Delivered[Any]) -> bool:
         """Queue a message behind an earlier one of its key that is being retried, if there is one."""
         unit: AssignedUnit = message.held
-        if message.key not in unit.lanes or message.offset in unit.failing:
+        if message.offset <= unit.head_offsets.get(message.key, inf):
             return False
-        unit.lanes.enter(message.key, message)
-        return True
+        return not unit.lanes.enter(message.key, message)
+
+    def _is_held_back(self, message: Delivered[Any]) -> bool:
+        """Return whether a message waits for its key, or continues what an earlier owner's attempts have left."""
+        unit: AssignedUnit = message.held
+        if self._follows_a_retry(message):
+            return True
+        if is_exhausted(message, self._failures):
+            unit.running += 1
+            message.verdict = FAILED
+            give_up(message, self._failures, self)
+            return True
+        is_inherited = message.offset < unit.counts.restored_end and message.offset not in unit.failing
+        wait_s = self.member.backoff_left_s(message, self._failures.policy) if is_inherited else 0.0
+        if wait_s > 0:
+            self._retry(message, wait_s)
+        return wait_s > 0
 
     def _release_key(self, message: Delivered[Any]) -> None:
-        """Deliver the messages that have waited for the retries of this one."""
+        """End a message's last attempt, and deliver those that have waited for it."""
         unit: AssignedUnit = message.held
-        if message.offset in unit.failing:
-            del unit.failing[message.offset]
-            followers = sorted(unit.lanes.remove(message.key), key=attrgetter("offset"), reverse=True)
-            self.waiting.extendleft(followers)
-            self._changed.set()
+        self._suspects.end(unit, message.offset)
+        if message.offset not in unit.failing:
+            return
+        del unit.failing[message.offset]
+        if message.key is None:
+            return
+        del unit.head_offsets[message.key]
+        followers = unit.lanes.remove(message.key)
+        if unit.parked.has_dropped(message.offset):
+            self.member.rewind(unit)
+        self.waiting.extendleft(sorted(followers, key=attrgetter("offset"), reverse=True))
+        self._changed.set()
 
     def _settle_unsuccessful(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict.action is Action.POSTPONE:

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import chain, takewhile
 
 from corgi.client.consume.delivered import AssignedUnit
+from corgi.client.consume.partitions.group_member import GroupMember
 
 FOLLOWERS_MIN = 500  # fewer stay in memory; with the heads, that is below a checkpoint's limit of ranges
 FAILING_S = 2.0  # a key is parked only if its head has to wait for this long, since its followers must be read again
 
 
-def park_failing_keys(unit: AssignedUnit, *, at_limit: bool) -> bool:
+def park_failing_keys(member: GroupMember, units: Iterable[AssignedUnit], *, at_limit: bool) -> bool:
     """Return whether messages were dropped. ``at_limit``: the consumer can hold no more of them."""
-    if not unit.failing or not unit.may_begin() or unit.lanes.waiting < (1 if at_limit else FOLLOWERS_MIN):
+    parked = [unit for unit in units if _park(unit, at_limit=at_limit)]
+    for unit in parked:
+        member.committer.touch(unit)
+    return bool(parked)
+
+
+def _park(unit: AssignedUnit, *, at_limit: bool) -> bool:
+    if not unit.failing or not unit.may_begin():
+        return False
+    if not at_limit and unit.lanes.waiting + unit.progress.unread_ranges < FOLLOWERS_MIN:
         return False
     followers = {at: [one.offset for one in unit.lanes.queued(head.key)] for at, head in unit.failing.items()}
     cut = unit.parked.cut_for(unit.progress, unit.failing, chain(*followers.values()))
@@ -23,7 +34,5 @@ def park_failing_keys(unit: AssignedUnit, *, at_limit: bool) -> bool:
     dropped = {head: offsets for head, offsets in dropped.items() if offsets}
     for head, offsets in dropped.items():
         unit.lanes.drop_first(heads[head], len(offsets))
-        for offset in offsets:
-            unit.progress.done(offset)
-    unit.parked.park(cut, heads, dropped)
+    unit.parked.park(unit.progress, cut, heads, dropped)
     return True

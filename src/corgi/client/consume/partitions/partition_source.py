@@ -237,7 +237,8 @@ class PartitionSource:
                 self._member.uncommit_unstarted(commit.handed)
             else:
                 self._admit(commit.handed)
-        self._park(unit, at_limit=False)
+        if unit.failing:
+            park_failing_keys(self._member, (unit,), at_limit=False)
         self.notify()
 
     def copy_refused(self) -> None:
@@ -279,14 +280,7 @@ class PartitionSource:
         return wait_s <= 0
 
     def _park_all(self, *, at_limit: bool) -> bool:
-        """Return whether that has made space for more messages."""
-        return sum([self._park(unit, at_limit=at_limit) for unit in self._member.units.values()]) > 0
-
-    def _park(self, unit: AssignedUnit, *, at_limit: bool) -> bool:
-        has_dropped = park_failing_keys(unit, at_limit=at_limit)
-        if has_dropped:
-            self._member.committer.touch(unit)
-        return has_dropped
+        return park_failing_keys(self._member, self._member.units.values(), at_limit=at_limit)
 
     def _note_failing(self, message: Delivered[Any]) -> None:
         if self._by_key:
@@ -299,7 +293,7 @@ class PartitionSource:
             unit.running += 1
             give_up(message, self._failures, self)
             return True
-        wait_s = unit.counts.of(message.offset).due_s - self._shell.wall()
+        wait_s = self._member.backoff_left_s(message, self._failures.policy)
         self._note_failing(message)
         if wait_s > 0:
             self._schedule(message, wait_s)

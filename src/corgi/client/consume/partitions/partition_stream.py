@@ -12,6 +12,7 @@ from corgi.base.filters import stored_filter
 from corgi.base.job_headers import retried_for
 from corgi.base.records import read_batch
 from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
+from corgi.client.core.progress import Progress
 from corgi.client.core.slices import KeyedSlices
 from corgi.client.core.subscriber import Delivery, Start, Subscription
 from corgi.client.transport.shell import Shell
@@ -97,7 +98,7 @@ class PartitionStream:
 
     def _take_some(self, open_max: int) -> list[Delivered[Any]]:
         while self.subscription is not None:
-            capacity = min([open_max - len(unit.progress.open) for unit in self.units.values()], default=0)
+            capacity = min([_capacity(unit.progress, open_max) for unit in self.units.values()], default=0)
             if capacity <= 0:
                 break
             if not self._rest:
@@ -198,3 +199,8 @@ class PartitionStream:
                 message.attempt = unit.counts.of(message.offset).failed + 1
                 message._suspect = unit.counts.take_suspect(message.offset)
         return messages
+
+
+def _capacity(progress: Progress, open_max: int) -> int:
+    """Return how many more messages may be open. Each can split a range, but a single one splits none."""
+    return max(1, open_max - progress.unread_ranges) - len(progress.open)

@@ -105,7 +105,7 @@ class StartOffsets:
         cursor = await self._cursor(unit)
         if (cursor.owner_epoch, cursor.member) != (unit.owner_epoch, member):
             raise CorgiError("consumer-fenced")
-        unit.take_cursor(cursor.version, cursor.metadata)
+        unit.take_cursor(cursor)
         found = self.known(unit, cursor) or await self.find(unit, cursor.offset)
         return found._replace(suspects_end=cursor.end) if is_orphaned else found
 
