@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import corgi
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -56,3 +57,14 @@ async def test_deleted_group_can_change_its_kind(mq, name):
     await work(mq, name)
     await mq.groups.delete("g")
     assert await subscribe(mq, name) == 1
+
+
+@pytest.mark.known_issue("reset-starts-both-kinds-of-consumer")
+async def test_second_kind_is_refused_after_a_first_reset(mq, name):
+    await create(mq, name)
+    await create(mq, "other")
+    await work(mq, "other")
+    await mq.groups.reset("g", name, "earliest")
+    await work(mq, name)
+    [outcome] = await asyncio.gather(subscribe(mq, name), return_exceptions=True)
+    expect(getattr(outcome, "code", outcome), "inconsistent-protocol")

@@ -76,6 +76,8 @@ class SubmittedJob(Generic[R]):
     def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
 
+        A job that is still delayed is never published, as with `mq.timers.cancel`, so no consumer group receives it.
+
         Raises:
             CorgiError: `unknown-job` while its state is "unknown". The job is not cancelled, and may still run.
         """
