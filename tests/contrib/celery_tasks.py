@@ -108,10 +108,12 @@ def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> C
 
 if "TEST_CELERY_URL" in os.environ:
     from corgi.contrib.celery import etas, worker
-    from corgi.contrib.jobs import process_client, starts
+    from corgi.contrib.jobs import process_client
 
     if "TEST_CELERY_ONLY_MARKS" in os.environ:
-        starts.Start.acknowledge = lambda _: None
+        from corgi.contrib.jobs.starts import Start  # earlier releases have none
+
+        Start.acknowledge = lambda _: None
     worker.SCHEDULED_S = process_client.CLOSE_S = LONG_S
     etas.HELD_S_MAX = float(os.environ.get("TEST_CELERY_HELD_S", etas.HELD_S_MAX))
     session_s = float(os.environ["TEST_CELERY_SESSION_S"])
