@@ -193,7 +193,7 @@ async def _clear(reader: QueueReader[bytes], mark: Receipt) -> bool:
             async for message in reader:
                 if message.offset == mark.offset:
                     delivery.reschedule(None)
-                    return await acknowledge_durably(message) and message.attempt == 1
+                    return await acknowledge_durably(message) and message.attempt == 1 and not message._suspect
                 message.ack()
     return False
 
