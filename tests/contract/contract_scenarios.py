@@ -13,6 +13,7 @@ from contract_fleet import Fleet, Team, pause
 
 import corgi
 from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.wire.queue_messages import ALONE_FROM_CRASHES
 
 RUNNING = ("first-held", "second-held")
 WAITING = tuple(f"waiting{number}" for number in range(6))
@@ -132,9 +133,9 @@ def poison(fleet: Fleet) -> None:
         pause(1)
         team.release(RUNNING[1])
         team.until("the poison task was dead-lettered", team.dead_letters)
-        # The first crash is free if the broker cannot tell which task caused it. So is one during a change of leader,
+        # The crashes before isolation are free, and the first may not even be reported. A new leader counts from zero,
         # as when the node of an earlier scenario takes its group back. Each crash may interrupt other tasks.
-        most = ATTEMPTS + 1 + (fleet.tenure() != tenure)
+        most = ATTEMPTS + (1 + ALONE_FROM_CRASHES) * (1 + (fleet.tenure() != tenure))
         starts = dict.fromkeys(team.sent, range(1, most + 1)) | {"poison": range(ATTEMPTS, most + 1)}
         verify(team, starts, failed={"poison"})
 

@@ -133,7 +133,7 @@ def test_a_paused_worker_drops_the_tasks_that_another_has_taken(shop: Shop, pool
 def test_a_task_that_kills_its_worker_costs_its_neighbours_nothing(shop: Shop) -> None:
     shop.release()
     poison, neighbours = shop.app.tasks["crash"].delay(), [shop.send("note_late", name) for name in "abc"]
-    for _ in range(5):
+    for _ in range(7):
         with worker(shop.app, "solo", 1, PREFETCH) as process:
             eventually_sync(lambda: process.poll() is not None or all(one.ready() for one in (poison, *neighbours)))
             if process.poll() is None:

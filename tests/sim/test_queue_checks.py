@@ -88,7 +88,7 @@ def count_no_failure(history: QueueHistory) -> None:
 
 def count_no_death(history: QueueHistory) -> None:
     history.traces = {}
-    history.handled[1:] = [handled(1, at, DIED) for at in (2.0, 3.0)] + [handled(1, 4.0)]
+    history.handled[1:] = [handled(1, at, DIED) for at in (2.0, 3.0, 4.0, 5.0)] + [handled(1, 6.0)]
 
 
 def try_too_often(history: QueueHistory) -> None:

@@ -82,7 +82,7 @@ class CorgiBroker(Broker):
         url: The `servers` of `corgi.connect`. By default, the cluster that the environment names.
         middleware: As for any Dramatiq broker.
         prefix: The prefix of the topic names.
-        attempts: A message is dead-lettered after this many of its workers have died. The default is 5.
+        attempts: A message is dead-lettered after this many crashes while it ran in isolation. The default is 5.
         session_timeout: How long a silent worker keeps its messages, in seconds or as text such as "5m".
         crashes: An alias of `attempts`, which takes precedence.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.

@@ -82,7 +82,7 @@ class CorgiBroker(AsyncBroker):
         queues: The queues that a worker reads. Tasks without `queue_name` go to the first.
         prefetch: The maximum number of unacknowledged tasks in one worker process.
         prefix: The prefix of the topic names.
-        attempts: A task is dead-lettered after this many of its workers have died. The default is 5.
+        attempts: A task is dead-lettered after this many crashes while it ran in isolation. The default is 5.
         session_timeout: How long a silent worker keeps its tasks, in seconds or as text such as "5m".
         crashes: An alias of `attempts`, which takes precedence.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.

@@ -32,6 +32,7 @@ from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_batches, check_par
 
 Continuing = tuple[Offset, int, bool]  # a job's offset, the ms since its start, and whether it was cancelled
 Crashes = tuple[Offset, int, int]  # a job's offset, the workers that died while it ran, and its longest such run in ms
+ALONE_FROM_CRASHES = 2  # from then on a suspect runs alone, and each further crash uses an attempt
 
 
 class Work(WireRequest, frozen=True, array_like=True, gc=False):

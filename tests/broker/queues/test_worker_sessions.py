@@ -207,11 +207,12 @@ def test_queue_continues_after_results_for_a_settled_message(inbox: Host) -> Non
     assert [getattr(one, "error", type(one)) for one in client.received] == [errors.CHECKPOINT_MOVED, Taken]
 
 
-def test_a_death_costs_an_attempt_only_for_started_messages(host: Host) -> None:
-    """The others become suspects, which the next worker reports before it starts them."""
+def test_a_death_costs_an_attempt_only_after_two_crashes(host: Host) -> None:
+    """All messages become suspects, which the next worker reports before it starts them."""
     host.submit(0, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.QUEUES), _ignore)
     host.open(b"anna", b"ben", b"carl")
-    for name, begun, tries in (("one", (0,), {0: 1, 1: 0, 2: 0}), ("two", (1,), {0: 1, 1: 1, 2: 0})):
+    deaths = [("one", (0,), 0), ("two", (0, 1), 0), ("three", (1,), 0), ("four", (0, 2), 1), ("five", (), 1)]
+    for name, begun, used in deaths:
         client = Connection()
         assert attach(host, client, work(name, SESSION_MS)) == [WorkReply, Taken]
         assert client.received[1].orphans == (() if name == "one" else (0, 1, 2))
@@ -221,7 +222,7 @@ def test_a_death_costs_an_attempt_only_for_started_messages(host: Host) -> None:
         host.wait(1)
         settled = host.machine.settled.find(SettledKey("app", INBOX, 0))
         assert settled is not None
-        assert {offset: one.attempts for offset, one in settled.tries.items()} == tries
+        assert {offset: one.attempts for offset, one in settled.tries.items()} == {0: used, 1: 0, 2: 0}
 
 
 def test_attach_from_a_closed_client_claims_nothing(inbox: Host) -> None:
@@ -331,7 +332,7 @@ def test_unreachable_fenced_reader_keeps_its_queue_temporarily(inbox: Host) -> N
     assert [type(one) for one in new.received] == [WorkReply, Taken]
 
 
-def test_death_costs_an_attempt_although_the_log_is_stalled(inbox: Host) -> None:
+def test_crash_is_counted_although_the_log_is_stalled(inbox: Host) -> None:
     """For example, the disk is full."""
     one, other = Connection(), Connection()
     assert attach(inbox, one, work("one")) == [WorkReply, Taken]
@@ -344,7 +345,7 @@ def test_death_costs_an_attempt_although_the_log_is_stalled(inbox: Host) -> None
     assert [type(message) for message in other.received] == [WorkReply]
     inbox.alone = False
     inbox.wait(0.2)
-    assert other.received[-1].tries == ((0, 1),)
+    assert [(offset, count) for offset, count, _ in other.received[-1].crashes] == [(0, 1)]
 
 
 def test_forgotten_worker_expires_despite_other_heartbeats(inbox: Host) -> None:

@@ -173,10 +173,10 @@ async def test_only_the_message_that_kills_its_consumers_is_dead_lettered(
     await real_mq.topics.create(name, partitions=4, queues=True)
     await real_mq.publish_many(name, [("bad", b"kill"), *[(f"user-{number}", b"fine") for number in range(20)]])
     codes = []
-    while 0 not in codes and len(codes) < 5:
+    while 0 not in codes and len(codes) < 7:
         process = await asyncio.create_subprocess_exec(sys.executable, "-c", CONSUMER, servers, name)
         codes.append(await process.wait())
-    assert codes in ([9, 9, 0], [9, 9, 9, 0]), "the first crash may come before the start is reported"
+    assert codes in ([9] * 4 + [0], [9] * 5 + [0]), "the first crash may come before the start is reported"
     assert [message.value async for message in real_mq.replay(f"{name}.dead.app")] == [b"kill"]
 
 
@@ -243,7 +243,7 @@ async def test_at_most_once_never_redelivers(mq: corgi.Corgi, name: str) -> None
 
 async def test_a_message_that_kills_its_consumers_goes_to_the_dead_letters(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name, queues=1, messages=2)
-    for _ in range(3):  # the first death comes before the start is reported
+    for _ in range(5):  # the first death comes before the start is reported, and the next two before its isolation
         dying = await corgi.connect(mq.servers)
         reader = dying.queue(name, "user-0", group="app")
         reader._shell.core.queue_workers.report_starts = lambda _: None

@@ -120,7 +120,7 @@ class KillWorker(_WorkerStep):
         before = await _leaders(run)
         run.consumers.pop(self.worker).kill()
         await asyncio.sleep(LEASE_AFTER_DEATH_S + 0.5)
-        await _check_deaths(run, group, before)
+        await _note_death(run, group, before)
 
 
 class CutOffWorker(_WorkerStep):
@@ -151,7 +151,7 @@ class CutOffWorker(_WorkerStep):
         await run.site.cut_off(run.consumers[self.worker].mq, CUT_OFF_S, silently=self.silently)
         run.report(f"worker {self.worker} is back", self._return)
         await asyncio.sleep(REATTACH_S)
-        await _check_deaths(run, group, before)
+        await _note_death(run, group, before)
 
     def _cut_off(self, state):
         worker = state.workers[self.worker]
@@ -412,9 +412,9 @@ STEPS = (
 )  # fmt: skip
 
 
-async def _check_deaths(run, group, leaders_before):
+async def _note_death(run, group, leaders_before):
     moved = {partition for partition, _ in await _leaders(run) - leaders_before}
-    run.report(f"{len(moved)} partitions have new leaders", lambda state: state.check_deaths(group, moved))
+    run.report(f"{len(moved)} partitions have new leaders", lambda state: state.note_death(group, moved))
 
 
 async def _leaders(run):

@@ -64,9 +64,14 @@ class View(msgspec.Struct):
     overtaken_by: dict[int, int] = {}  # how often each other job has started in this step, while this one had no turn
 
     @property
+    def may_be_isolated(self):
+        """Whether it may be kept apart from all other jobs of its worker."""
+        return self.suspect and self.crashes >= 2
+
+    @property
     def may_run_alone(self):
         """Whether it may be kept apart from other suspects. Failures are no reason, before the last attempt."""
-        return self.suspect and (self.crashes >= 2 or self.attempts + 1 >= ATTEMPTS)
+        return self.may_be_isolated or (self.suspect and self.attempts + 1 >= ATTEMPTS)
 
 
 class Job(msgspec.Struct):

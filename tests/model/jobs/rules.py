@@ -57,7 +57,6 @@ class JobModel(State, kw_only=True):
     outputs: list[int] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)
     altered_at: float = 0.0  # when the settings last changed
-    uncounted_deaths: set[str] = field(default_factory=set)  # partitions
     sessions_may_lapse: bool = False  # during this step
 
     def __post_init__(self):
@@ -381,6 +380,8 @@ class JobModel(State, kw_only=True):
         is_limit_exact = self.partitions == 1 and not self.consumers(name)  # prefetched jobs count too
         if group.concurrency and running and not is_limit_exact:
             return False
+        if any(one.may_be_isolated and (one.holder or not one.settled) for _, one in self.views(name)):
+            return False  # it waits for the jobs that its worker has taken, and the others wait for it
         if any(one.suspect for one in running) and any(one.may_run_alone for _, one in self.views(name)):
             return False  # suspects may run one at a time, and the others may wait in slots
         if job.key is None or group.key_concurrency > 1:
@@ -518,9 +519,7 @@ class JobModel(State, kw_only=True):
             due_at = view.times_out_at + 2.0**view.attempts if self.has("defaults") else self.step_began
             self.finish(job, group, "retry", due_at - self.step_began)
         elif worker.is_cut_off:
-            view.crashes += 1
-            view.suspect = True
-            self.finish(job, group, "retry" if self._counts_death(job) else "release")
+            self._crash(job, group)
         elif self.sessions_may_lapse and self.ends_with_lease(job, group):
             self.finish(job, group, "release")
         else:
@@ -534,12 +533,13 @@ class JobModel(State, kw_only=True):
         return kind in COROUTINE_KINDS and job.key is not None
 
     def leave(self, number, *, killed=False):
-        """Remove a worker. Its started jobs use an attempt only if it has died."""
+        """Remove a worker. Its started jobs can use an attempt only if it has died."""
         group = self.workers[number].group
         for job, view in self.running(group):
-            if view.holder == number:
-                view.crashes += killed
-                self.finish(job, group, "retry" if killed and self._counts_death(job) else "release")
+            if view.holder == number and killed:
+                self._crash(job, group)
+            elif view.holder == number:
+                self.finish(job, group, "release")
         if killed:
             self.suspect_all(group)
         del self.workers[number]
@@ -550,22 +550,20 @@ class JobModel(State, kw_only=True):
             view.suspect = True
         self.groups[group].spent.add(ALL)
 
-    def _counts_death(self, job):
-        """A death during a change of leader is not counted. Nodes also change leaders to balance their load."""
-        if self.has("three_nodes") and either():
-            self.uncounted_deaths.add(job.partition)
-            return False
-        return True
+    def _crash(self, job, group):
+        """Only a crash in isolation uses an attempt. The leader may know of fewer crashes, because it forgets them."""
+        view = job.views[group]
+        verdict = "retry" if view.may_be_isolated and either() else "release"
+        view.crashes += 1
+        view.suspect = True
+        self.finish(job, group, verdict)
 
     def move_to_another_cluster(self):
         self.reuses_offsets = True
         for caller in self.callers.values():
             caller.has_only_id = True
 
-    def check_deaths(self, group, moved):
-        """Check that deaths were counted, except in the partitions whose leaders have ``moved``."""
-        if not self.uncounted_deaths <= moved:
-            raise Mismatch("a worker's death uses no attempt")
-        self.uncounted_deaths.clear()
+    def note_death(self, group, moved):
+        """Note a worker's death. If leaders have ``moved`` meanwhile, they wait for its session."""
         if moved:
             self.groups[group].absent_until = self.now + RETURN_S + SESSION_TIMEOUT_S

@@ -1,7 +1,7 @@
 """How often each job was running when its worker died. The retry table does not tell a crash from a failure.
 
 This is in the leader's memory, like the reports of starts that it rests on. A new leader counts from zero. That delays
-the isolation of a poison message, but not beyond its last attempt, and the number of its attempts is in the log.
+the isolation of a poison message, but the attempts that it has used are in the log.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from corgi.base.ids import Offset
 from corgi.state.retry_table import RetryTable
-from corgi.wire.queue_messages import Crashes
+from corgi.wire.queue_messages import ALONE_FROM_CRASHES, Crashes
 
 
 class CrashHistory:
@@ -30,6 +30,11 @@ class CrashHistory:
     def keep(self, retrying: RetryTable) -> None:
         """Forget the jobs that are not in the table, which have been settled or reset."""
         self._by_offset = {offset: one for offset, one in self._by_offset.items() if offset in retrying}
+
+    def isolated(self, retrying: RetryTable) -> set[Offset]:
+        """Return the jobs that are delivered as suspects with enough crashes to run alone."""
+        repeated = [offset for offset, count, _ in self._by_offset.values() if count >= ALONE_FROM_CRASHES]
+        return {offset for offset in repeated if (tried := retrying.get(offset)) is not None and tried.suspect}
 
     def of(self, offsets: Iterable[Offset]) -> tuple[Crashes, ...]:
         """Return the entries of those jobs that have one."""

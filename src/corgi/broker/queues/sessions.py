@@ -34,7 +34,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.rules import may_work
 from corgi.broker.queues.settlement.leasing import PATIENCE_S, Leasing
 from corgi.broker.queues.transitions import State, transition
-from corgi.broker.queues.workers import Attachment, Worker, is_waiting_suspect
+from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
@@ -233,10 +233,9 @@ class WorkerSessions(Service):
         worker.reattach(attachment)
         spent = worker.spent(message.spent, withdrawn=bool(message.withdrawn))
         held = frozenset(message.held)
-        returned = worker.out.keys() - held if work.dispatch.settled.tries else ()
-        returns_suspect = any(is_waiting_suspect(work, offset) for offset in returned)
+        returns_some = not held.issuperset(worker.out)
         work.dispatch.returns.give_back(worker, held, locked=False, spent=spent)
-        if returns_suspect:  # it may have to run alone, and could not do so there
+        if returns_some:  # the isolation of a suspect may have kept them from starting there
             work.wake_idle_before(worker)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.handover.keep(worker, message.held, message.held_unordered)
@@ -302,9 +301,10 @@ class WorkerSessions(Service):
     def _expire(self, worker: Worker) -> None:
         """Remove a dead worker.
 
-        The messages that it reported as started count as failed attempts, or one poison message could kill every
-        worker. Any other message may have started too, even behind one whose acknowledgement was not sent yet: it
-        becomes a suspect without losing an attempt. Other workers receive the messages only once that is in the log.
+        A message that it ran in isolation uses an attempt, or one poison message could kill every worker. The others
+        become suspects without losing one, and those that it reported as started come closer to isolation. Any may
+        have started, even behind one whose acknowledgement was not sent yet. Other workers receive the messages only
+        once that is in the log.
         """
         work = worker.at
         worker.ended = True
@@ -318,10 +318,11 @@ class WorkerSessions(Service):
         started = worker.started.keys() & worker.out.keys()
         running_ms = {offset: work.steady_ms() - worker.started[offset] for offset in started}
         work.crashes.keep(tries)
+        alone = worker.running_alone()
         work.dispatch.returns.suspect(worker)
         again = []
         for offset in sorted(worker.out):
-            tried, state = tries.get(offset), State.STARTED if offset in started else State.RESERVED
+            tried, state = tries.get(offset), State.STARTED if offset in alone else State.RESERVED
             if state is State.STARTED or tried is None or not tried.suspect:
                 again.append(transition(state, Verdict.LAPSE, tried.attempts if tried else 0).entry(offset))
         free = max(self._led.retry_capacity(work.part) - len(tries), 0)
@@ -337,8 +338,8 @@ class WorkerSessions(Service):
             self._remove(worker)
 
         if again:
-            why = tuple([(offset, GONE) for offset, _, _ in again if offset in started])
-            verdicts = tuple([(offset, Verdict.RELEASE) for offset, _, _ in again if offset not in started])
+            why = tuple([(offset, GONE) for offset, _, _ in again if offset in alone])
+            verdicts = tuple([(offset, Verdict.RELEASE) for offset, _, _ in again if offset not in alone])
             settlement = Settlement(tries=tuple(again), why=why, verdicts=verdicts)
             self._led.write_settlement(work.part, work.name, settlement, noted)
         else:

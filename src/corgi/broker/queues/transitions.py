@@ -14,8 +14,8 @@ from corgi.state.settlement_records import NO_WAIT, SUSPECT
 
 
 class State(Enum):
-    RESERVED = auto()  # a session lease on a message that has not started, as far as the leader knows
-    STARTED = auto()  # a session lease on a message that has started
+    RESERVED = auto()  # a session lease on a message that is not known to be STARTED
+    STARTED = auto()  # a session lease on a message that has started; for a lapse, it must have started in isolation
     TIMED = auto()
 
 

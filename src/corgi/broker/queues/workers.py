@@ -121,7 +121,7 @@ class Worker:
         self._taken = []
 
     def note_started(self, offsets: Iterable[Offset], age_ms: int = 0) -> None:
-        """Record that these messages have started, so that they use up an attempt if the worker dies."""
+        """Record that these messages have started, so that the worker's death counts as a crash of theirs."""
         started_ms = self.at.steady_ms() - age_ms
         for offset in offsets:
             self.started.setdefault(offset, started_ms)
@@ -134,11 +134,15 @@ class Worker:
             return set(self.out)
         return {*(reported or ()), *self.started, *self.acknowledging, *self.cancelled}
 
+    def running_alone(self) -> set[Offset]:
+        """Return the messages that it has started in isolation. Only they use an attempt if it dies."""
+        return self.at.crashes.isolated(self.at.dispatch.settled.tries) & self.started.keys() & self.out.keys()
+
     def last_attempts(self) -> dict[Offset, int]:
-        """Return the unsettled messages that it has started for the last time, with the number of that attempt."""
+        """Return the unsettled messages whose last attempt its death uses, with the number of that attempt."""
         dispatch = self.at.dispatch
         found = {}
-        for offset in sorted(self.started.keys() & self.out.keys()):
+        for offset in sorted(self.running_alone()):
             tried = dispatch.settled.tries.get(offset)
             attempt = transition(State.STARTED, Verdict.LAPSE, tried.attempts if tried else 0).attempts
             if is_exhausted(attempt, self.attachment.attempts_max) and not dispatch.is_gone(offset):

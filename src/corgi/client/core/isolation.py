@@ -16,16 +16,21 @@ class Deadlines(NamedTuple):
 class Isolation:
     """The suspects that one client is running. They run together, unless one of them must run alone.
 
+    One that is *exclusive* also keeps the jobs that are not suspects from starting, because a crash uses its attempt.
     A suspect excludes others only until its deadlines, because it may be waiting for one of them.
 
     Attributes:
         running: The deadlines of each admitted suspect.
         awaited: The number of callers that wait for each job's result, by its token.
+        exclusive: The admitted suspects that are exclusive.
+        consumers: For each consumer of queues, a function that returns how many of its handlers have jobs.
     """
 
     def __init__(self) -> None:
         self.running: dict[Hashable, Deadlines] = {}
         self.awaited: dict[bytes, int] = {}
+        self.exclusive: set[Hashable] = set()
+        self.consumers: dict[Hashable, Callable[[], int | None]] = {}
         self._alone: set[Hashable] = set()
         self._waiting: dict[Hashable, Callable[[], None]] = {}
 
@@ -51,6 +56,17 @@ class Isolation:
             self._alone.add(suspect)
         return True
 
+    def lets_pass(self, job: Hashable, retry: Callable[[], None], now: float, token: bytes | None) -> bool:
+        """Like ``enter``, for a job that is not a suspect. It need not leave."""
+        if self._excludes(self.exclusive, now, is_awaited=token in self.awaited):
+            self._waiting[job] = retry
+            return False
+        return True
+
+    def is_drained(self) -> bool:
+        """Return whether no handler has a job."""
+        return not any(running() for running in self.consumers.values())
+
     def set_deadlines(self, suspect: Hashable, until: Deadlines) -> None:
         self.running[suspect] = until
 
@@ -60,6 +76,7 @@ class Isolation:
     def leave(self, suspect: Hashable, now: float) -> None:
         self.running.pop(suspect, None)
         self._alone.discard(suspect)
+        self.exclusive.discard(suspect)
         if self._waiting and not self._excludes(self.running, now, is_awaited=True):
             waiting, self._waiting = self._waiting, {}
             for retry in waiting.values():

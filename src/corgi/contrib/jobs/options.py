@@ -17,7 +17,7 @@ class WorkerOptions:
     """How a worker holds its tasks.
 
     Attributes:
-        attempts: A task is dead-lettered after this many of its workers have died.
+        attempts: A task is dead-lettered after this many crashes while it ran in isolation.
         session_timeout: How long a silent worker keeps its tasks. A call that holds the GIL stops the heartbeats.
 
     Raises:

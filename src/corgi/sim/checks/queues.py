@@ -29,8 +29,10 @@ from corgi.history.model import (
 from corgi.history.tally import Tally
 from corgi.history.verdicts import check_and_count
 from corgi.sim.checks.true_time import Periods
+from corgi.wire.queue_messages import ALONE_FROM_CRASHES
 
 LEFT = "left"  # the worker returned the message or lost its lease
+DEATHS = ALONE_FROM_CRASHES + 2  # in a row, of which at least one uses an attempt
 DIED = "died"  # the worker died while handling it
 HANDLER_ERROR = "simulated failure"  # the text of the exception that handlers raise
 FULL_TABLE = "full retry table"  # an exemption
@@ -269,9 +271,9 @@ def queue_again(history: QueueHistory) -> Iterator[Violation]:
 def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
     """Failures and worker deaths count as attempts, and no message exceeds its limit.
 
-    A failure is not counted if the worker was interrupted before it could report it. Of two deaths in a row at least
-    one counts: the first may be blamed on the previous message, whose acknowledgement had not arrived. A new leader
-    does not know which workers have died, and neither does one that has rebuilt its dispatchers.
+    A failure is not counted if the worker was interrupted before it could report it. Of ``DEATHS`` deaths in
+    a row at least one counts: the first may precede the report of the start, and the next two lead to isolation. A new
+    leader does not know which workers have died, and neither does one that has rebuilt its dispatchers.
     """
     for place, tries in history.by_message():
         for before, after in pairwise(tries):
@@ -280,13 +282,11 @@ def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
             if history.tally.fails("queue-attempts", uncounted, exemption):
                 text = f"{place}: attempt {before.attempt} failed, and {after.worker} began attempt {after.attempt}"
                 yield Violation("queue-attempts", text, after.started)
-        for before, between, after in zip(tries, tries[1:], tries[2:], strict=False):
-            exemption = _deaths_forgotten(history, before, between, after)
-            uncounted = before.outcome == between.outcome == DIED and after.attempt <= before.attempt
-            if history.tally.fails("queue-attempts", uncounted, exemption):
-                text = (
-                    f"{place}: two workers died in attempt {before.attempt}, and {after.worker} began {after.attempt}"
-                )
+        for at, after in enumerate(tries[DEATHS:]):
+            earlier = tries[at : at + DEATHS]
+            uncounted = all(one.outcome == DIED for one in earlier) and after.attempt <= earlier[0].attempt
+            if history.tally.fails("queue-attempts", uncounted, _deaths_forgotten(history, earlier, after)):
+                text = f"{place}: {DEATHS} workers died, and {after.worker} began attempt {after.attempt} again"
                 yield Violation("queue-attempts", text, after.started)
         if tries[-1].attempt > history.attempts:
             text = f"{place}: {tries[-1].worker} began attempt {tries[-1].attempt} of {history.attempts}"
@@ -379,9 +379,10 @@ def _disturbance(history: QueueHistory, before: Handled, after: Handled) -> str:
     return "reset" if history.was_reset(before.place.group, before.taken, after.started) else ""
 
 
-def _deaths_forgotten(history: QueueHistory, before: Handled, between: Handled, after: Handled) -> str:
-    """Return the exemption, if any, by which two deaths in a row may count as no attempt."""
-    if not before.term == between.term == after.term:
+def _deaths_forgotten(history: QueueHistory, earlier: Sequence[Handled], after: Handled) -> str:
+    """Return the exemption, if any, by which these deaths in a row may count as no attempt."""
+    before = earlier[0]
+    if any(one.term != after.term for one in earlier):
         return "new leader"
     if before.rebuilds != after.rebuilds:
         return "dispatcher rebuilt"

@@ -9,7 +9,6 @@ from typing import Any
 from corgi.base.settlements import Verdict
 from corgi.broker.queues import transitions
 from corgi.broker.queues.dispatch.timed_leases import TimedLeases
-from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settlement.leasing import Grant, Leasing
 from corgi.broker.queues.transitions import State
 from corgi.client.consume.leases.queue_partition import QueuePartition
@@ -19,14 +18,8 @@ from corgi.sim.run import Options
 Patch = tuple[object, str, Callable[..., Any]]
 
 
-def charge_reserved_messages() -> Patch:
-    expire = WorkerSessions._expire
-
-    def harsh(self: WorkerSessions, worker: Any) -> None:
-        worker.note_started(worker.out)
-        expire(self, worker)
-
-    return WorkerSessions, "_expire", harsh
+def charge_reserved_messages() -> tuple[object, str, object]:
+    return charge(State.RESERVED, Verdict.LAPSE)
 
 
 def drop_settlements_on_a_lapse() -> Patch:

@@ -336,7 +336,7 @@ async def test_the_batch_of_a_dead_worker_is_redelivered_in_order(mq, name):
     with pytest.raises(corgi.CorgiError):
         await run
     calls, _ = await calls_of(mq, name, succeed, 4)
-    assert calls == [[(0, 2), (2, 2)], [(1, 2), (3, 2)]]
+    assert calls == [[(0, 1), (2, 1)], [(1, 1), (3, 1)]]
 
 
 @both_kinds

@@ -14,7 +14,7 @@ import corgi
 from corgi.client.consume import loop_watcher
 from corgi.client.consume.leases import keeper, queue_partition
 from corgi.client.core import queue_workers
-from suites.known_issues import expect
+from corgi.wire.queue_messages import ALONE_FROM_CRASHES
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -41,21 +41,28 @@ async def crash(client):
     await client._shell.close()
 
 
-async def test_a_crash_costs_only_the_started_message_an_attempt(mq, name):
+@pytest.mark.parametrize(("crashes", "used"), [(1, 0), (2, 0), (3, 1), (4, 2)])
+async def test_only_a_crash_in_isolation_uses_an_attempt(mq, name, crashes, used):
     await fill(mq, name, 3)
-    dying = await corgi.connect(mq.servers)
-    reserved = await take(dying.receiver(name, group="g", reserve=True), 3)
-    await reserved[0].start()
-    await crash(dying)
+    for _ in range(crashes):
+        dying = await corgi.connect(mq.servers)
+        [first] = await dying.receiver(name, group="g", reserve=True).receive()
+        await first.start()
+        await crash(dying)
+    seen = []
     async with mq.receiver(name, group="g") as receiver:
-        assert [(one.attempt, one.suspect) for one in await take(receiver, 3)] == [(2, True), (1, True), (1, True)]
+        for _ in range(3):
+            [message] = await receiver.receive()
+            seen.append((message.attempt, message.suspect))
+            await message.ack()
+    assert seen == [(1 + used, True), (1, True), (1, True)]
     traces = [await mq.trace(name, at=(0, offset)) for offset in range(3)]
-    assert [[event.kind for event in trace.events].count("failed") for [trace] in traces] == [1, 0, 0]
+    assert [[event.kind for event in trace.events].count("failed") for [trace] in traces] == [used, 0, 0]
 
 
 async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq, name):
     await fill(mq, name, 4)
-    for _ in range(2):
+    for _ in range(ALONE_FROM_CRASHES + 2):
         dying = await corgi.connect(mq.servers)
         [poison] = await dying.receiver(name, group="g", attempts=2).receive()
         assert poison.value == b"0"
@@ -69,7 +76,7 @@ async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq,
 async def test_crash_during_a_change_of_leader_costs_a_poison_message_no_attempt(mq, name, virtual_cluster):
     await fill(mq, name, 1)
     attempts = []
-    for leader_changes in (True, False, False):
+    for leader_changes in (True, False, False, False, False):
         dying = await corgi.connect(mq.servers)
         [poison] = await dying.receiver(name, group="g", attempts=2).receive()
         attempts.append(poison.attempt)
@@ -77,12 +84,11 @@ async def test_crash_during_a_change_of_leader_costs_a_poison_message_no_attempt
         if leader_changes:
             virtual_cluster.outage()
         dying._shell.kill()
-    assert attempts == [1, 1, 2]
+    assert attempts == [1, 1, 1, 1, 2]
     await asyncio.sleep(10)
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
-@pytest.mark.known_issue("crashes-use-the-attempts-of-a-healthy-job")
 async def test_poison_backlog_leaves_the_attempts_of_a_healthy_job(mq, name):
     """The job 0 is healthy but slow. Each of the others crashes its worker, until the handler is repaired."""
     finished, dead = [], []
@@ -105,19 +111,16 @@ async def test_poison_backlog_leaves_the_attempts_of_a_healthy_job(mq, name):
         await asyncio.gather(run, return_exceptions=True)
         await asyncio.sleep(60)
         dead = [letter.value async for letter in letters.unresolved()]
-    has_died = b"0" in dead
-    await letters.retry(lambda letter: letter.value == b"0")  # the remedy
+    assert b"0" not in dead
     await mq.run(lambda message: finished.append(message.value), name, group="g", attempts=3, until_idle=True)
     dead = [letter.value async for letter in letters.unresolved()]
-    assert b"0" in finished
     assert sorted(map(int, finished + dead)) == list(range(100))
-    expect(has_died, False)
 
 
 @pytest.mark.parametrize(("deliver_exhausted", "dead"), [(False, 1), (True, 0)])
 async def test_a_crash_in_the_last_attempt_needs_no_other_consumer(mq, name, deliver_exhausted, dead):
     await fill(mq, name, 3)
-    for _ in range(2):
+    for _ in range(ALONE_FROM_CRASHES + 2):
         dying = await corgi.connect(mq.servers)
         await dying.receiver(name, group="g", attempts=2, deliver_exhausted=deliver_exhausted).receive()
         await crash(dying)

@@ -273,7 +273,7 @@ async def test_a_suspect_that_crashed_twice_excludes_the_others_until_its_settle
             source.ack(message)
         assert source.take() is None
         answer(shell, SettleMessagesReply(0))
-    assert rounds == [[0, 4], [1], [2, 3]]
+    assert rounds == [[0], [1], [2, 3, 4]]
 
 
 async def test_each_start_is_reported_once_for_each_attachment() -> None:

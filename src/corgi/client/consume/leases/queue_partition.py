@@ -161,6 +161,8 @@ class QueuePartition(HeldMessages):
         """
         yield message
         self.ack(message)  # this also schedules the request for the later acknowledgements
+        if self._shell.core.queue_workers.isolation.exclusive:
+            return
         ready, work, leased, acks, lines = self.ready, self.work, self.open, self._pending.acks, self._lines
         for starts in range(self.run_starts + 1, self.run_starts + limit):
             if not ready or ready[0]._suspect:

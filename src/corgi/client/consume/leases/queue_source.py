@@ -30,7 +30,7 @@ from corgi.client.consume.leases.keeper import keep_leases
 from corgi.client.consume.leases.prefetch import CHECK_INTERVAL_S, Prefetch, even_credit, prefetch_limit
 from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
 from corgi.client.consume.leases.rejections import Rejections
-from corgi.client.consume.leases.suspects import Suspects
+from corgi.client.consume.leases.suspects import Suspects, is_isolated
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.consume.source import SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.core.queue_workers import WorkerSpec
@@ -91,7 +91,9 @@ class QueueSource:
         self._group = group
         self._failures = failures
         self._listener = listener
-        self._suspects = Suspects(shell.loop, shell.core.queue_workers, failures.policy_of, self._offer_suspect)
+        self._suspects = Suspects(shell.loop, shell.core.queue_workers, failures.policy_of, self._offer)
+        self._isolation = shell.core.queue_workers.isolation
+        self._exclusive = self._isolation.exclusive if queue is None else ()  # a job may need a reader to finish
         self._rejections = Rejections(shell, failures.policy_of)
         self._transactions = JobTransactions(shell)
         failures.reject_at_leader = self._reject
@@ -120,6 +122,8 @@ class QueueSource:
             self._attach(route, number, credit, queue, (starts or {}).get((route.name, number), -1))
         pooled = queue is None and not exact
         self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes, batch=batch) if pooled else None
+        if queue is None:
+            self._isolation.consumers[self] = lambda: listener.running
         shell.on_close[self.close] = None
         keep_leases(shell, session_ms / 1000)
 
@@ -184,6 +188,8 @@ class QueueSource:
             if message._suspect:
                 if not self._suspects.admit(message):
                     continue
+            elif self._exclusive and not self._suspects.lets_pass(message):
+                continue
             elif not reserve:
                 message.state, partition.work.has_started = STARTED, True
                 if partition.work.kept:  # see ``keeper``
@@ -213,7 +219,8 @@ class QueueSource:
             if not (partition.ready and self._shell.core.queue_workers.holds(partition.work)):
                 self._in_rotation.remove(rotation.popleft())
                 continue
-            alone = runs_alone(partition.ready[0], self._failures.policy)
+            head = partition.ready[0]
+            alone = runs_alone(head, self._failures.policy) or (head._suspect and is_isolated(head))
             if alone and batch:
                 break
             rotation.rotate(-1)
@@ -307,6 +314,7 @@ class QueueSource:
         if self._timer is not None:
             self._timer.cancel()
         self._suspects.close()
+        self._isolation.consumers.pop(self, None)
         try:
             await self._failures.close()
             if self.error is None and not await self._wait_until(self._is_flushed, CLOSE_S):
@@ -397,17 +405,19 @@ class QueueSource:
     def _start_next(self, partition: QueuePartition, limit: int, *, followers: bool) -> list[QueueMessage]:
         """Take messages for a batch. One that has failed before, or is a suspect, comes without its followers."""
         head = partition.ready[0]
-        if head.attempt == 1 and not head._suspect:
+        if head.attempt == 1 and not head._suspect and not self._exclusive:
             return partition.start_batch(limit, followers=followers)
         partition.ready.popleft()
         if head._suspect:
             return [head] if self._suspects.admit(head) else []
+        if self._exclusive and not self._suspects.lets_pass(head):
+            return []
         if partition.start(head):
             return [head]
         partition.put_back(head)
         return []
 
-    def _offer_suspect(self, message: QueueMessage) -> None:
+    def _offer(self, message: QueueMessage) -> None:
         self.reached_head(message.held, [message])
         self._listener.notify()
 

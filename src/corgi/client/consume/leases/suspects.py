@@ -1,14 +1,15 @@
 """Messages whose previous consumer died, since one of them may have crashed it.
 
-Only a message that the leader knows to have started uses up an attempt when its consumer dies. A start is normally
-reported a little later, which a quick crash prevents. A suspect therefore starts only after the leader has confirmed
-the report. After two crashes, and on its last attempt, it runs while no other suspect runs in the same client. A poison
-message thus runs out of attempts, and its neighbours do not.
+The leader counts a crash for each message that it knows to have started. A start is normally reported a little later,
+which a quick crash prevents. A suspect therefore starts only after the leader has confirmed the report. After two
+crashes it runs alone: the client's running jobs finish first, and no other starts beside it. Only then does a crash use
+an attempt. A poison message thus runs out of attempts, and its neighbours do not.
 
-One suspect may wait for the result of another, so isolation has two limits:
+One job may wait for the result of another, so isolation has three limits:
 
 - A suspect that has run much longer than before any of its crashes no longer keeps others from starting.
-- A suspect that cannot start returns to the leader, which delivers it to this worker or another one.
+- It waits no longer than that for the running jobs.
+- A job that cannot start returns to the leader, which delivers it to this worker or another one.
 
 A healthy job also runs much longer than before its crashes, if a poison message caused them. Its last attempt therefore
 has a much longer limit, except towards a job whose result this client awaits.
@@ -31,20 +32,21 @@ from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.isolation import Deadlines
 from corgi.client.core.queue_workers import QueueWorkers
+from corgi.wire.queue_messages import ALONE_FROM_CRASHES
 
 logger = logging.getLogger("corgi.client")
-ALONE_FROM_CRASHES = 2
 ISOLATION_FACTOR = 2  # a suspect is isolated for this multiple of its longest run before a crash,
 ISOLATION_MIN_S = 20.0  # within these limits
 ISOLATION_MAX_S = 600.0
-LAST_ISOLATION_S = 3600.0  # for the last of several attempts
-WAIT_S = 10.0  # the longest that a worker keeps a suspect that cannot start
+LAST_ISOLATION_S = 3600.0  # for a last attempt
+WAIT_S = 10.0  # the longest that a worker keeps a job that cannot start
+DRAIN_CHECK_S = 0.05
 
 Confirmed = Callable[[bool], None]
 
 
 class Suspects:
-    """The suspects of one consumer. ``offer`` is called with one that had to wait, when it may be taken again."""
+    """The suspects of one consumer. ``offer`` is called with a job that had to wait, when it may be taken again."""
 
     def __init__(
         self,
@@ -65,14 +67,30 @@ class Suspects:
     def admit(self, message: QueueMessage) -> bool:
         """Return whether a suspect may be taken now."""
         key, now = id(message), self._loop.time()
+        if key in self._admitted:  # it has waited for the running jobs
+            return True
         retry, alone = partial(self._retry, message), self._runs_alone(message)
         until = Deadlines(now + ISOLATION_MAX_S, now + ISOLATION_MAX_S)  # replaced when it starts
-        if self._workers.isolation.enter(key, retry, now, until, alone=alone, token=token_of(message.headers)):
-            self._admitted[key] = message
+        isolation, token = self._workers.isolation, token_of(message.headers)
+        if not isolation.enter(key, retry, now, until, alone=alone, token=token):
+            self._wait(message)
+            return False
+        self._admitted[key] = message
+        if not is_isolated(message):
             return True
-        self._waiting[key] = message
-        if self._timer is None:
-            self._timer = self._loop.call_later(WAIT_S, self._return_waiting)
+        isolation.exclusive.add(key)
+        if token in isolation.awaited or isolation.is_drained():  # the caller that waits may be a running job
+            return True
+        isolation.set_deadlines(key, until._replace(for_awaited=now))  # the running jobs may need those to finish
+        self._loop.call_later(DRAIN_CHECK_S, self._await_drain, message, now + _isolation_s(message))
+        return False
+
+    def lets_pass(self, message: QueueMessage) -> bool:
+        """Return whether a message that is not a suspect may be taken now."""
+        retry, token = partial(self._retry, message), token_of(message.headers)
+        if self._workers.isolation.lets_pass(id(message), retry, self._loop.time(), token):
+            return True
+        self._wait(message)
         return False
 
     def start(self, message: QueueMessage, then: Confirmed) -> None:
@@ -111,17 +129,33 @@ class Suspects:
         if self._admitted:
             self.left(partition, {one.offset for one in self._admitted.values()}.difference(partition.held()))
 
+    def _wait(self, message: QueueMessage) -> None:
+        self._waiting[id(message)] = message
+        if self._timer is None:
+            self._timer = self._loop.call_later(WAIT_S, self._return_waiting)
+
+    def _await_drain(self, message: QueueMessage, until: float) -> None:
+        if id(message) not in self._admitted:
+            return
+        if self._workers.isolation.is_drained() or self._loop.time() >= until:
+            self._offer(message)
+        else:
+            self._loop.call_later(DRAIN_CHECK_S, self._await_drain, message, until)
+
     def _runs_alone(self, message: QueueMessage) -> bool:
-        return message.crashes.times >= ALONE_FROM_CRASHES or self._is_last_attempt(message)
+        """Return whether a suspect excludes the other suspects."""
+        # Until level 11: an older node charges an attempt for every crash, so a last attempt is at risk at once.
+        return is_isolated(message) or self._is_last_attempt(message)
 
     def _is_last_attempt(self, message: QueueMessage) -> bool:
         return not self._policy_of(message.topic).allows(message.attempt + 1)
 
     def _deadlines(self, message: QueueMessage) -> Deadlines:
         """Return the end of the isolation of a suspect that starts now."""
-        now, crashes = self._loop.time(), message.crashes
-        until = now + min(max(ISOLATION_FACTOR * crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)
-        is_at_risk = message.attempt > 1 and self._is_last_attempt(message)
+        now = self._loop.time()
+        until = now + _isolation_s(message)
+        has_history = message.attempt > 1 or is_isolated(message)
+        is_at_risk = has_history and self._is_last_attempt(message)
         return Deadlines(until, now + LAST_ISOLATION_S if is_at_risk else until)
 
     def _retry(self, message: QueueMessage) -> None:
@@ -130,20 +164,20 @@ class Suspects:
             self._offer(message)
 
     def _return_waiting(self) -> None:
-        """Return the suspects that could not start. That uses no attempt."""
+        """Return the jobs that could not start. That uses no attempt."""
         self._timer = None
         by_partition: defaultdict[QueuePartition, list[QueueMessage]] = defaultdict(list)
         for message in self._stop_waiting():
             by_partition[message.held].append(message)
         for partition, messages in by_partition.items():
             logger.warning(
-                "%s waited for another suspect of a crash to finish; returning it to the queue (%d in all)",
+                "%s waited for a suspect of a crash to finish; returning it to the queue (%d in all)",
                 location(messages[0]), len(messages),
             )  # fmt: skip
             partition.release_unstarted(messages)
 
     def _stop_waiting(self) -> list[QueueMessage]:
-        """Remove the waiting suspects from the isolation, and return those that are still leased."""
+        """Remove the waiting jobs from the isolation, and return those that are still leased."""
         waiting, self._waiting = self._waiting, {}
         for key in waiting:
             self._workers.isolation.stop_waiting(key)
@@ -160,3 +194,12 @@ class Suspects:
                 then(partition.start(message))
 
         self._workers.begun(partition.work, Offset(message.offset), answered)
+
+
+def is_isolated(suspect: QueueMessage) -> bool:
+    """Return whether a suspect excludes all other jobs, and the leader charges it an attempt for a crash."""
+    return suspect.crashes.times >= ALONE_FROM_CRASHES
+
+
+def _isolation_s(message: QueueMessage) -> float:
+    return min(max(ISOLATION_FACTOR * message.crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)
