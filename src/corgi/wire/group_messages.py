@@ -49,6 +49,7 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
         instance: A static id that outlives the process. A new member with the same instance replaces the old one.
         slices: The number of slices per partition, 1 to 256.
         owned: The held units with their owner epochs, or None if unchanged since the last heartbeat.
+        skips_queues: Assign no topic with queues, as when a topic of this name has been created again.
     """
 
     TYPE: ClassVar[int] = 15
@@ -63,6 +64,7 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
     rebalance_ms: int = 30_000
     owned: tuple[tuple[TopicId, int, int, int], ...] | None = None
     leave: bool = False
+    skips_queues: bool = False
 
     def check(self) -> None:
         _check_group(self.group)

@@ -465,7 +465,13 @@ class Coordinator(Service):
             one: frozenset(found.topic for text in one.topics if (found := topics.get(text)) is not None)
             for one in group.size.subscriptions
         }
-        return {name: ids[member.stored.subscription] for name, member in group.members.items()}
+        plain = {
+            one: frozenset(at for at in found if not topics.by_id[at].settings.queues) for one, found in ids.items()
+        }
+        return {
+            name: (plain if member.skips_queues else ids)[member.stored.subscription]
+            for name, member in group.members.items()
+        }
 
     async def _query_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
         """Find the units of the open partitions of these topics: locally if possible, otherwise from their leaders."""

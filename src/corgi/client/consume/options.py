@@ -23,7 +23,7 @@ from corgi.client.arguments import (
     topic_name,
 )
 from corgi.client.codecs import Codec
-from corgi.client.consume.patterns import name_or_pattern
+from corgi.client.consume.patterns import is_pattern, name_or_pattern
 from corgi.client.core.membership import MemberOptions
 from corgi.client.core.options import PREFETCH_BYTES, PREFETCH_BYTES_MAX
 from corgi.client.core.slices import SLICES_MAX, SLICES_SHARED
@@ -173,6 +173,7 @@ def consume_options(
         slices,
         session_milliseconds(session_timeout),
         int(seconds(rebalance_timeout, "rebalance_timeout") * 1000),
+        skips_queues=any(map(is_pattern, names)),  # another source of the run takes those
     )
     return ConsumeOptions(
         member,

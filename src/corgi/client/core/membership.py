@@ -44,6 +44,7 @@ class MemberOptions:
     slices: int = 1
     session_ms: int = 10_000
     rebalance_ms: int = 30_000
+    skips_queues: bool = False
 
 
 class Listener(Protocol):
@@ -178,6 +179,7 @@ class Membership:
             options.session_ms,
             options.rebalance_ms,
             None if owned is None else tuple([(*unit, epoch) for unit, epoch in owned.items()]),
+            skips_queues=options.skips_queues,
         )
 
     # Events
