@@ -149,7 +149,7 @@ TABLE = [
     *rows(REQUEST_S, "DeadLetters.unresolved page backlog drop replay retry"),
     *rows(REQUEST_S, "Topics.list describe offsets offset_totals fetch read free_dedup_id nodes Groups.oldest"),
     *rows(GIVEN_S, "Topics.sizes", timeout=GIVEN_S),
-    *rows(REQUEST_S, "Queues.workers Jobs.finished"),
+    *rows(REQUEST_S, "Queues.workers Jobs.finished Groups.create"),
     *rows(REQUEST_S, "Queues.list top describe peek stats pause resume configure controls purge_all purge reopen page"),
     *rows(REQUEST_S, "Jobs.list cancel cancel_all run_now run_all_now Leases.settle extend"),
     *rows(REQUEST_S, "Timers.list page cancel fire fire_all Timer.cancel Schedules.put get list delete fire"),

@@ -121,7 +121,8 @@ def test_task_that_ends_while_its_worker_is_cut_off_keeps_no_letter(shop: Shop) 
         shop.await_acknowledgement()
         with shop.node.down():
             shop.release()
-            time.sleep(SESSION_S / 6)  # the worker acknowledges its mark, which no node receives
+            until = time.monotonic() + SESSION_S / 6  # the worker acknowledges its mark, which no node receives
+            eventually_sync(lambda: time.monotonic() > until)
             os.kill(cut_off.pid, signal.SIGSTOP)
         with worker(shop.app, "solo", 1):
             eventually_sync(shop.letters)

@@ -182,7 +182,7 @@ async def test_next_relay_records_the_jobs_of_one_that_died(virtual_cluster, tab
         await table.flush()
     await fill(mq, 5)
     if is_deleted:
-        await mq.run(acknowledge, TOPIC, group=GROUP, until_idle=True)
+        await mq.run(acknowledge, TOPIC, group=GROUP, results=False, until_idle=True)
     await asyncio.sleep(150)  # the cluster forgets the batch
     await table.flush()
     assert await state_of(mq, job_id) == ("result_expired" if is_deleted else "ready")

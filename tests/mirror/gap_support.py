@@ -66,7 +66,7 @@ async def pass_cycles(world):
 async def delayed_values(world):
     """Return the jobs that the promoted standby runs, once all of its timers have fired."""
     pending = timer_count(world)
-    await world.target.jobs.run_all_now("jobs", group="workers")
+    await world.target.timers.fire_all("jobs")
     return sorted(job.value for job in await take(world.target, pending))
 
 

@@ -142,7 +142,7 @@ async def test_ids_of_named_timers_work_after_going_back(world):
 
 async def test_deleted_job_that_ran_in_the_primary_is_not_called_expired(world):
     job = await world.source.submit(TOPIC, b"job")
-    await world.source.run(acknowledge, TOPIC, group=GROUP, until_idle=True)
+    await world.source.run(acknowledge, TOPIC, group=GROUP, results=False, until_idle=True)
     await copy_all(world)
     await world.promote("jobs.*")
     await world.target.topics.trim(TOPIC, "latest")
@@ -158,7 +158,7 @@ async def test_standby_copies_why_jobs_have_ended(world):
         await source.queues.resume(TOPIC, group=GROUP)
         await source.groups.reset(GROUP, TOPIC, 2)
         await jobs[3].cancel()
-        await source.run(acknowledge, TOPIC, group=GROUP, until_idle=True)
+        await source.run(acknowledge, TOPIC, group=GROUP, results=False, until_idle=True)
     await copy_all(world)
     await world.promote("jobs.*")
     states = [(await world.target.job(job.id).status()).state for job in jobs]

@@ -38,6 +38,9 @@ class ResetStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     promised: bool = False
 
 
+_decode_step = msgspec.msgpack.Decoder(ResetStep).decode
+
+
 def stage_step(state: GroupState, step: ResetStep) -> Callable[[], None]:
     """Check a step, and return the function that stores its number after the append.
 
@@ -61,7 +64,7 @@ def stage_step(state: GroupState, step: ResetStep) -> Callable[[], None]:
 
 def promised_partition(state: GroupState, step: Buffer) -> PartitionLog | None:
     """Return the partition of an encoded, valid step, if it is frozen and must accept the step nevertheless."""
-    decoded = msgspec.msgpack.decode(step, type=ResetStep)
+    decoded = _decode_step(step)
     log = state.partitions.get((TopicId(decoded.key.topic), decoded.key.partition))
     is_promised = decoded.promised and state.level >= levels.PROMISED_RESETS
     return log if is_promised and log is not None and log.frozen else None

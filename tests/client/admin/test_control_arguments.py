@@ -87,6 +87,7 @@ def controls(mq, topic):
 
 async def test_invalid_arguments_are_refused_with_a_code(mq, name):
     await topic_with(mq, name, ("a", b"job"))
+    await mq.groups.create("g", name)
     wrong = []
     for control, arguments, allowed in controls(mq, name):
         for argument in arguments:
