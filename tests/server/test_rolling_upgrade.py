@@ -272,7 +272,7 @@ async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade_from_0_8
 
     async def end_other_jobs(mq: Corgi, batches: asyncio.Task[None]) -> None:
         acknowledged = await mq.submit("plain", b"")
-        await mq.run(handle, "plain", group="workers", until_idle=True)
+        await mq.run(handle, "plain", group="workers", results=False, until_idle=True)
         purged = await mq.submit("plain", b"")
         await mq.queues.purge_all("plain", group="workers")
         states.update({acknowledged.id: "no_result", purged.id: "purged"})
