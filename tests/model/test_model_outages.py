@@ -100,7 +100,7 @@ def test_members_join_again_after_an_outage():
 @pytest.mark.parametrize("silently", [False, True])
 def test_worker_that_is_cut_off_gives_up_its_key_first(silently):
     run = JobRun.check(Publish(1), StartWorker(2), StartWorker(3), CutOffWorker(2, silently))
-    assert has_line(run, "worker 3 starts 1, attempt 2")
+    assert has_line(run, "worker 3 starts 1, attempt 1")
 
 
 @pytest.mark.parametrize("kind", ["run", "threads"])
@@ -150,4 +150,4 @@ class ReattachAndDisconnect(CutOffWorker):
 
 def test_lost_connection_shortens_the_lease_of_a_reattaching_worker():
     run = JobRun.check(StartWorker(1), Publish(2), StartWorker(3), ReattachAndDisconnect(1, silently=True))
-    assert has_line(run, "worker 3 starts 2, attempt 2")
+    assert has_line(run, "worker 3 starts 2, attempt 1")

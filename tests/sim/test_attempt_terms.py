@@ -8,7 +8,7 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import make_ballot
-from corgi.sim.checks.queues import DIED, QueueHistory, Term, queue_attempts
+from corgi.sim.checks.queues import DEATHS, DIED, QueueHistory, Term, queue_attempts
 from corgi.sim.clients import queue_workers
 from corgi.sim.clients.queue_workers import AttachedTerms, QueueWorker, draw
 from corgi.wire.queue_messages import Work, WorkReply
@@ -25,8 +25,8 @@ def accepted(term):
     return WorkReply(error=0, term=term.ballot)
 
 
-async def attempts_of_three_processes(terms):
-    """Return the history of a message that three processes start as attempt 1, while the newest term is NEW."""
+async def attempts_of_processes(terms):
+    """Return the history of a message that several processes start as attempt 1, while the newest term is NEW."""
     topic = MagicMock(history=QueueHistory(attempts=3))
     topic.term.return_value = NEW
     topic.rebuilds.return_value = 0
@@ -40,15 +40,15 @@ async def attempts_of_three_processes(terms):
         worker.begin()
         worker.machine.saw(attachment(), accepted(term))
         await worker._handle(message)
-    topic.history.handled[:2] = [one._replace(outcome=DIED) for one in topic.history.handled[:2]]
+    topic.history.handled[:-1] = [one._replace(outcome=DIED) for one in topic.history.handled[:-1]]
     return topic.history
 
 
-@pytest.mark.parametrize(("terms", "violations"), [((OLD, NEW, NEW), 0), ((NEW, NEW, NEW), 1)])
+@pytest.mark.parametrize(("terms", "violations"), [((OLD, *[NEW] * DEATHS), 0), ((NEW,) * (DEATHS + 1), 1)])
 async def test_death_is_excused_only_before_attaching_to_the_new_leader(monkeypatch, terms, violations):
     """Regression, seed 770180: a worker died with a job of the previous leader, and the check blamed the new one."""
     monkeypatch.setattr(queue_workers, "Machine", lambda *_: MagicMock())
-    history = await attempts_of_three_processes(terms)
+    history = await attempts_of_processes(terms)
     assert tuple(one.term for one in history.handled) == terms
     assert len(list(queue_attempts(history))) == violations
 
