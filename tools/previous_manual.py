@@ -21,7 +21,10 @@ TESTS = (
     "tests/tls/test_production_guide.py",
 )
 # The tests of pages that this release breaks, each with a text that its required action has in backticks.
-BROKEN: dict[str, str] = {}
+BROKEN = {
+    "tests/docs/test_guides.py::test_the_code_of_a_guide_runs[steering-jobs]": "mq.groups.create()",
+    "tests/docs/test_guides.py::test_guide_holds_for_any_placement[steering-jobs-": "mq.groups.create()",
+}
 FROM_RELEASE = ("README.md", "docs", "examples", "deploy")
 
 
