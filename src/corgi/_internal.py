@@ -33,7 +33,7 @@ from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.partitions.start_offsets import retrieve_exception
-from corgi.client.consume.queue_reader import acknowledge_durably
+from corgi.client.consume.queue_reader import acknowledge_durably, is_first_delivery
 from corgi.client.consume.received import dead_letter_other, finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
@@ -123,6 +123,7 @@ __all__ = [
     "has_login",
     "has_password_file",
     "history_of",
+    "is_first_delivery",
     "is_function_of",
     "is_job_id",
     "is_replaced",

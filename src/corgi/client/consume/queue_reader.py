@@ -186,6 +186,11 @@ async def acknowledge_durably(message: Delivered[Any]) -> bool:
     return await errors.get() is None and work.number == number and partition._shell.core.queue_workers.holds(work)
 
 
+def is_first_delivery(message: Delivered[Any]) -> bool:
+    """Return whether no earlier consumer has failed a message, or has died with it."""
+    return message.attempt == 1 and not message._suspect
+
+
 def read_queue(
     shell: Shell,
     topic: str,

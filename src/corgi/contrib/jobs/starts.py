@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import partial
 
 from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, TracePlace
-from corgi._internal import acknowledge_durably, job_by_id, worker_name
+from corgi._internal import acknowledge_durably, is_first_delivery, job_by_id, worker_name
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S
 from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
@@ -193,7 +193,7 @@ async def _clear(reader: QueueReader[bytes], mark: Receipt) -> bool:
             async for message in reader:
                 if message.offset == mark.offset:
                     delivery.reschedule(None)
-                    return await acknowledge_durably(message) and message.attempt == 1 and not message._suspect
+                    return await acknowledge_durably(message) and is_first_delivery(message)
                 message.ack()
     return False
 

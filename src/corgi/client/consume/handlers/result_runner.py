@@ -72,7 +72,7 @@ class ResultRunner(HandlerRunner):
     async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         token = job_results.token_of(message.headers)
         if token is None or message.topic not in self._targets:
-            if self._codec is not None or not self._ends_for_results(returned, (message,)):
+            if returned is None or self._codec is not None or not self._ends_for_results(returned, (message,)):
                 self._source.ack(message)
             return
         try:
