@@ -85,6 +85,11 @@ def test_largest_notes_fit_in_the_metadata():
     assert decode_notes(metadata, checkpoint) == notes
 
 
+def test_only_a_crash_in_isolation_is_charged():
+    counts = AttemptCounts([(1, Count(9, 0, Mark.WITH_OTHERS)), (2, Count(9, 0, Mark.ALONE))], suspects_end=3)
+    assert (counts.crashed, counts.charged, counts.of(1).failed, counts.of(2).failed) == ({1, 2}, {2}, 9, 10)
+
+
 def test_foreign_or_outdated_metadata_has_no_notes():
     notes = notes_of((0, ()), Progress(0), AttemptCounts([(3, Count(2))]), ParkedKeys())
     for metadata in ("", "text", "corgi-notes:é", "corgi-notes:abc", encode_notes(notes, (0, ((1, 9),)))):

@@ -10,7 +10,7 @@ A crash uses a message's attempt only if no other suspect was running:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -42,13 +42,14 @@ class AttemptCounts:
     """The counts of one unit, by offset.
 
     Attributes:
+        charged: The messages whose attempt the previous owner's death has used.
         crashed: The messages that were running when an earlier owner died, and must run alone.
         restored_end: No message from this offset on has a count from an earlier owner, or is a suspect.
     """
 
-    __slots__ = ("_suspects_end", "_suspects_left", "by_offset", "crashed", "restored_end")
+    __slots__ = ("_suspects_end", "_suspects_left", "by_offset", "charged", "crashed", "restored_end")
 
-    def __init__(self, stored: Iterable[tuple[int, Count]] = (), suspects_end: int = 0) -> None:
+    def __init__(self, stored: Sequence[tuple[int, Count]] = (), suspects_end: int = 0) -> None:
         """``suspects_end`` is the end of the partition if its previous owner has died.
 
         Otherwise its marks are void: it has given the unit up while suspects were running.
@@ -57,6 +58,7 @@ class AttemptCounts:
             (at, _after_crash(count) if suspects_end else count._replace(mark=Mark.NONE)) for at, count in stored
         ]
         self.by_offset = {offset: count for offset, count in restored if count != UNTRIED}
+        self.charged = {offset for offset, count in stored if suspects_end and count.mark is Mark.ALONE}
         self.crashed = {offset for offset, count in self.by_offset.items() if count.mark}
         self.restored_end = max([suspects_end, *[offset + 1 for offset in self.by_offset]])
         self._suspects_end = suspects_end
@@ -81,15 +83,16 @@ class AttemptCounts:
     def end(self, offset: int) -> None:
         """Clear a suspect whose attempt has ended without a crash."""
         self.crashed.discard(offset)
+        self.charged.discard(offset)
         count = self.by_offset.pop(offset, UNTRIED)
         if count.failed:
             self.by_offset[offset] = count._replace(mark=Mark.NONE)
 
     def unfinished(self, progress: Progress) -> list[tuple[int, Count]]:
-        """Return the counts in the order of their offsets, and free those of finished messages."""
+        """Return the counts of suspects and then the oldest ones, and free those of finished messages."""
         is_open, position = progress.open.__contains__, progress.position
         self.by_offset = {at: count for at, count in self.by_offset.items() if at >= position or is_open(at)}
-        return sorted(self.by_offset.items())
+        return sorted(self.by_offset.items(), key=lambda item: (not item[1].mark, item[0]))
 
 
 def _after_crash(count: Count) -> Count:

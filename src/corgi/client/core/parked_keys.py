@@ -51,6 +51,10 @@ class ParkedKeys:
         """Return whether followers of the message at this offset must be read again."""
         return head in self._with_dropped
 
+    def needs_rewind(self, progress: Progress) -> bool:
+        """Return whether a finished head has dropped followers. No key can be parked until they are read again."""
+        return any(head not in progress.open for head in self._with_dropped)
+
     def cut_for(self, progress: Progress, heads: Mapping[int, object], followers: Iterable[int]) -> int | None:
         """Return the offset below which these heads' followers can be dropped, or None if it would not advance."""
         waiting, count, cut = set(followers), 0, progress.position

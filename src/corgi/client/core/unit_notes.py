@@ -17,7 +17,7 @@ from corgi.client.core.parked_keys import ParkedKeys, Unfinished
 from corgi.client.core.progress import Progress, Range
 from corgi.wire.group_bounds import METADATA_CHARS_MAX
 
-COUNTS_MAX = 100  # the oldest messages keep their counts; the others would start again at 1
+COUNTS_MAX = 100  # suspects and the oldest messages keep their counts; the others would start again at 1
 LABEL_CHARS_MAX = 64
 PREFIX = "corgi-notes:"
 

@@ -292,3 +292,69 @@ async def test_sub_with_a_count_uses_no_attempt_of_later_messages(mq, name, caps
         reader = sub._Reader(sub._Printer(lambda message: message.value, None), 1, on_terminal=False)
         await reader.consume(mq, name, "earliest", "g", 1)
     assert capsysbinary.readouterr().out.split() == [b"0", b"1", b"2", b"3"]
+
+
+async def acknowledge_in_tens(mq, name, handled, fails=lambda _: False):
+    held = []
+    async with mq.subscribe(name, group="g") as messages:
+        async for message in messages:
+            if fails(message):
+                message.retry()
+                continue
+            held.append(message)
+            if len(held) == 10:
+                for one in held:
+                    one.ack()
+                handled += [one.offset for one in held]
+                held.clear()
+            if len(handled) == 100:
+                return
+
+
+async def test_iterator_that_holds_messages_reads_a_parked_key_again(mq, name, small_limits):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [(b"bad", b"")] * 80 + [(b"good", b"")] * 3)
+    now, handled = asyncio.get_running_loop().time, []
+    restored_at = now() + 5
+    consuming = asyncio.create_task(
+        acknowledge_in_tens(mq, name, handled, lambda message: message.offset == 0 and now() < restored_at)
+    )
+    await asyncio.sleep(20)
+    await mq.publish_many(name, [(b"bad", b"")] * 2 + [(b"good", b"")] * 15)
+    await asyncio.wait_for(consuming, 60)  # virtual time
+    assert sorted(handled) == list(range(100))
+    assert [offset for offset in handled if offset < 80 or offset in (83, 84)] == [*range(80), 83, 84]
+
+
+async def test_iterator_that_holds_messages_continues_after_crashes(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [b""] * 100)
+    for _ in range(2):
+        async with worker(mq, lambda _: asyncio.Future(), name, run="iterate") as kill:
+            await asyncio.sleep(20)
+            kill()
+    handled = []
+    await asyncio.wait_for(acknowledge_in_tens(mq, name, handled), 120)  # virtual time
+    assert handled == list(range(100))
+
+
+async def test_crashes_count_behind_many_failing_messages(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [b"bad"] * 120)
+    starts = []
+
+    async def handle(message):
+        if message.value == b"bad":
+            message.retry(after="1h")
+            return
+        await asyncio.sleep(1)
+        starts.append(message.attempt)
+        kill()
+
+    for turn in range(8):
+        async with worker(mq, handle, name, attempts=3) as kill:
+            await asyncio.sleep(5)
+            if not turn:
+                await mq.publish(name, b"poison")
+            await asyncio.sleep(20)
+    assert starts == [1, 1, 1, 2, 3]

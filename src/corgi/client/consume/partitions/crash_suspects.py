@@ -95,7 +95,7 @@ def has_crashed(message: Delivered[Any]) -> bool:
 
 def is_exhausted(message: Delivered[Any], failures: FailureHandler) -> bool:
     """Return whether a crash has used a message's last attempt."""
-    return has_crashed(message) and not failures.policy.allows(message.attempt)
+    return message.offset in message.held.counts.charged and not failures.policy.allows(message.attempt)
 
 
 def give_up(message: Delivered[Any], failures: FailureHandler, leases: Leases) -> None:

@@ -79,6 +79,7 @@ class GroupIteration:
         self._ending: asyncio.Task[None] | None = None
         self._yielded_at = shell.loop.time()
         self._suspected: deque[Delivered[Any]] = deque()  # these join ``waiting`` once their starts are committed
+        self._to_rewind: set[AssignedUnit] = set()
         self.member = GroupMember(shell, options, self, self)
         self._suspects = CrashSuspects(shell, self.member)
 
@@ -90,7 +91,7 @@ class GroupIteration:
         if not self.at_most_once:
             if unit.state is not UnitState.ACTIVE or message.offset not in unit.progress.open:
                 return False
-            if (unit.failing or message.attempt > 1) and self._is_held_back(message):
+            if (unit.head_offsets or message.attempt > 1) and self._is_held_back(message):
                 self._suspects.end(unit, message.offset)
                 return False
             unit.running += 1
@@ -137,7 +138,12 @@ class GroupIteration:
         return has_suspects
 
     async def _start_suspects(self) -> None:
-        """Let the next suspects be delivered: one that has crashed a worker, or several others."""
+        """Let the next suspects be delivered: one that has crashed a worker, or several others.
+
+        The earlier ones have not crashed the application, since it asks for more. It may not have settled them yet.
+        """
+        for unit in self.member.units.values():
+            self._suspects.end_all(unit)
         together = list(takewhile(lambda one: not has_crashed(one), islice(self._suspected, COUNTS_MAX)))
         messages = together or [self._suspected[0]]
         await asyncio.gather(*[self._suspects.start(one) for one in messages if one._suspect and is_held(one)])
@@ -179,6 +185,7 @@ class GroupIteration:
         self._changed.set()
 
     def drained(self, unit: AssignedUnit) -> None:
+        self._to_rewind.discard(unit)
         self._suspects.end_all(unit)
         self._uncommit_undelivered(unit)
 
@@ -221,6 +228,8 @@ class GroupIteration:
 
     def finished(self, unit: AssignedUnit) -> None:
         self._settles = True
+        if self._to_rewind:
+            self._rewind_if_idle(unit)
         self.member.finished(unit)
         self._changed.set()
         self._close_if_abandoned()
@@ -251,6 +260,7 @@ class GroupIteration:
             message.held.running -= 1
             self.member.commit(message, results, failure)
             self._release_key(message)
+            self._rewind_if_idle(message.held)
             self._close_if_abandoned()
 
     # Internals
@@ -300,12 +310,19 @@ class GroupIteration:
         del unit.failing[message.offset]
         if message.key is None:
             return
+        if unit.parked.has_dropped(message.offset):  # its key stays held back until the rewind
+            self._to_rewind.add(unit)
+            self._rewind_if_idle(unit)
+            return
         del unit.head_offsets[message.key]
         followers = unit.lanes.remove(message.key)
-        if unit.parked.has_dropped(message.offset):
-            self.member.rewind(unit)
         self.waiting.extendleft(sorted(followers, key=attrgetter("offset"), reverse=True))
         self._changed.set()
+
+    def _rewind_if_idle(self, unit: AssignedUnit) -> None:
+        """A rewind stops delivery, and the application may want more messages before it settles those that it has."""
+        if unit in self._to_rewind and not unit.running:
+            self.member.rewind(unit)
 
     def _settle_unsuccessful(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict.action is Action.POSTPONE:

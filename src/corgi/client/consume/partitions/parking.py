@@ -21,7 +21,7 @@ def park_failing_keys(member: GroupMember, units: Iterable[AssignedUnit], *, at_
 
 
 def _park(unit: AssignedUnit, *, at_limit: bool) -> bool:
-    if not unit.failing or not unit.may_begin():
+    if not unit.failing or not unit.may_begin() or unit.parked.needs_rewind(unit.progress):
         return False
     if not at_limit and unit.lanes.waiting + unit.progress.unread_ranges < FOLLOWERS_MIN:
         return False
