@@ -358,3 +358,18 @@ async def test_crashes_count_behind_many_failing_messages(mq, name):
                 await mq.publish(name, b"poison")
             await asyncio.sleep(20)
     assert starts == [1, 1, 1, 2, 3]
+
+
+async def test_parked_key_stays_in_order_until_the_rewind(mq, name, small_limits):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [(b"bad", b"")] * 80 + [(b"good", b"")])
+    async with mq.subscribe(name, group="g") as messages:
+        (await anext(messages)).retry(after="5s")
+        held, head = await anext(messages), await anext(messages)
+        head.ack()
+        await mq.publish_many(name, [(b"bad", b""), (b"good", b"")])
+        following = await anext(messages)
+        assert (held.offset, head.offset, following.offset) == (80, 0, 82)
+        held.ack()
+        following.ack()
+        assert [(await anext(messages)).offset for _ in range(3)] == [1, 2, 3]
