@@ -16,7 +16,7 @@ from statistics import median
 from results import GROUP, PATIENCE_S, VALUE, Bench, Counting, cpu_shares
 
 import corgi
-from corgi.bench.target import Target, TargetOptions, target
+from corgi.lab.bench.target import Target, TargetOptions, target
 
 PAUSED = "paused"
 SUBMITTERS = 32

@@ -26,7 +26,7 @@ from benchmarks.brokers.report import aligned
 
 import corgi
 from corgi.base.limits import MIB
-from corgi.bench.memory import peak_resident_bytes, resident_bytes
+from corgi.lab.bench.memory import peak_resident_bytes, resident_bytes
 from corgi.server.local import LocalCluster, LocalOptions
 
 TOPIC = "events"

@@ -23,9 +23,9 @@ from functools import partial
 
 import corgi
 from corgi.base import levels
-from corgi.bench.growth import _cpu_s
-from corgi.bench.target import Target, TargetOptions, fresh_topic, target
 from corgi.client.transport.connection import Connection
+from corgi.lab.bench.growth import _cpu_s
+from corgi.lab.bench.target import Target, TargetOptions, fresh_topic, target
 
 FIGURES = ("bytes", "cpu", "backlog", "latency")
 GROUPS = 20

@@ -18,7 +18,7 @@ from functions import idle_shares, new_app, running, worker_process
 from results import GROUP, PATIENCE_S, Bench, ratio
 
 import corgi
-from corgi.bench.target import Target, TargetOptions, target
+from corgi.lab.bench.target import Target, TargetOptions, target
 
 WAKES = 100
 CHILD_FUNCTIONS = 4  # some share their parent's Paxos group and leader, and some do not

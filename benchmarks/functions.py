@@ -26,8 +26,8 @@ from typing import Any
 from results import GROUP, PATIENCE_S, Bench, cpu_shares, ratio
 
 import corgi
-from corgi.bench.target import Target, TargetOptions, fresh_topic, target
-from corgi.runtime import platform
+from corgi.lab.bench.target import Target, TargetOptions, fresh_topic, target
+from corgi.server.runtime import platform
 
 JOBS = 20_000
 REQUESTS = 300

@@ -22,9 +22,9 @@ from contextlib import contextmanager
 import sqlalchemy as sa
 
 import corgi
-from corgi.bench.target import TargetOptions, fresh_topic, target
 from corgi.contrib.sqlalchemy import StoredOutbox, stored_outbox_table
 from corgi.contrib.stored_outbox.rows import columns_for
+from corgi.lab.bench.target import TargetOptions, fresh_topic, target
 
 VALUE = bytes(200)
 BLOCKS = 6

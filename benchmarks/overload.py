@@ -41,9 +41,9 @@ from benchmarks.brokers.report import aligned
 
 import corgi
 from corgi.base.limits import KIB, LARGE_BATCH_BYTES_MAX, SUSPICION_S
-from corgi.bench.gaps import wait_for_preferred_leaders
-from corgi.chaos.cluster import ChaosCluster
-from corgi.chaos.lasting_faults import starved_cpu
+from corgi.lab.bench.gaps import wait_for_preferred_leaders
+from corgi.lab.chaos.cluster import ChaosCluster
+from corgi.lab.chaos.lasting_faults import starved_cpu
 from corgi.server.local import LocalOptions
 
 MB = 1_000_000
@@ -342,7 +342,7 @@ def main() -> None:
             folder = (arguments.folder or Path(temporary)) / name
             options = LocalOptions(folder, groups=GROUPS, suspicion_ms=arguments.suspicion_ms)
             if run is measure:  # these nodes can have slow disks, but their segments are too small for large values
-                options = replace(options, program=("corgi.chaos.node_process",))
+                options = replace(options, program=("corgi.lab.chaos.node_process",))
             with ChaosCluster(options) as cluster:
                 rows.append(asyncio.run(run(cluster, name, arguments.seconds or seconds)))
         print(*rows[-1], file=sys.stderr)

@@ -74,7 +74,7 @@ from benchmarks.flow_systems import rounds as flow_rounds
 from benchmarks.job_systems import catalog, rounds, tables
 
 import corgi
-from corgi.bench.target import file_system
+from corgi.lab.bench.target import file_system
 
 PEERS: Mapping[str, type[Cluster]] = {
     "kafka": TunedKafka,

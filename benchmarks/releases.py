@@ -33,9 +33,9 @@ from benchmarks.brokers.turns import TURN_S, run_worker, wait_until_calm
 from confluent_kafka import Producer
 
 import corgi
-from corgi.bench.failover import FailoverOptions, Publishes, busiest_leader, failover, publish_load
-from corgi.bench.gaps import wait_for_preferred_leaders
-from corgi.bench.target import Target, fresh_topic
+from corgi.lab.bench.failover import FailoverOptions, Publishes, busiest_leader, failover, publish_load
+from corgi.lab.bench.gaps import wait_for_preferred_leaders
+from corgi.lab.bench.target import Target, fresh_topic
 from corgi.server.local import LocalCluster, LocalOptions
 
 VALUE = bytes(100)

@@ -19,8 +19,8 @@ from functools import partial
 from statistics import median
 
 import corgi
-from corgi.bench.target import Target, TargetOptions, fresh_topic, target
-from corgi.runtime import platform
+from corgi.lab.bench.target import Target, TargetOptions, fresh_topic, target
+from corgi.server.runtime import platform
 
 GROUP = "workers"
 VALUE = b"x" * 100

@@ -25,7 +25,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-PROGRAMS = ("corgi", "corgi.chaos.node_process", "corgi.chaos.client_process")
+PROGRAMS = ("corgi", "corgi.lab.chaos.node_process", "corgi.lab.chaos.client_process")
 PRELOADED = (
     "corgi.cli.main",
     "corgi.cli.server",
@@ -176,7 +176,7 @@ def _become(request: Mapping[str, Any], descriptors: list[int]) -> None:
     if request["new_session"]:
         os.setsid()
     if os.readlink(request["namespace"]) != os.readlink("/proc/self/ns/net"):
-        importlib.import_module("corgi.chaos.namespace").enter(request["namespace"])
+        importlib.import_module("corgi.lab.chaos.namespace").enter(request["namespace"])
     os.chdir(request["folder"])
     os.environ.clear()
     os.environ.update(request["environment"])

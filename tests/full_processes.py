@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import corgi
-from corgi.chaos.node_process import CHANGED, SUFFIX, FaultSettings
+from corgi.lab.chaos.node_process import CHANGED, SUFFIX, FaultSettings
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
 
@@ -15,7 +15,7 @@ FILLER = "filler"
 
 class FullCluster(ProcessCluster):
     def __init__(self, folder: Path, **options: Any) -> None:
-        super().__init__(folder, nodes=3, groups=2, program=("corgi.chaos.node_process",), **options)
+        super().__init__(folder, nodes=3, groups=2, program=("corgi.lab.chaos.node_process",), **options)
 
     def fill(self, **login: Any) -> None:
         """Let no node create another segment, and publish until each has begun its last one."""

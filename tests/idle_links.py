@@ -1,6 +1,6 @@
 """The flow control part of a Paxos host, for tests that have no node."""
 
-from corgi.paxos.window import Window
+from corgi.core.paxos.window import Window
 
 
 class IdleLinks:

@@ -2,7 +2,7 @@
 
 import corgi
 from corgi.client.admin.health import check_health
-from corgi.sim.injected import InjectedError
+from corgi.lab.sim.injected import InjectedError
 from waiting import eventually
 
 

@@ -14,7 +14,7 @@ from corgi.base.ids import GroupId
 from corgi.base.levels import NEWEST
 from corgi.base.records import encode_batch
 from corgi.broker.consumers import protocol as consumer_protocol
-from corgi.kafka.apis import (
+from corgi.broker.kafka.apis import (
     describe_configs,
     describe_log_dirs,
     join_group,
@@ -25,9 +25,9 @@ from corgi.kafka.apis import (
     offset_fetch,
     sync_group,
 )  # fmt: skip
-from corgi.kafka.codec import read_body
-from corgi.kafka.primitives import Reader
-from corgi.state.commands import encode_feature_level
+from corgi.broker.kafka.codec import read_body
+from corgi.broker.kafka.primitives import Reader
+from corgi.core.state.commands import encode_feature_level
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire.size_messages import DescribeSizes

@@ -18,11 +18,11 @@ from corgi.base.records import Record, read_batch
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.fence import Unfenced
-from corgi.paxos.catalog import PEER_VERSION
-from corgi.paxos.node_messages import Heartbeat
-from corgi.sim.disk import read_each
-from corgi.sim.rounds import messages_in
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos.catalog import PEER_VERSION
+from corgi.core.paxos.node_messages import Heartbeat
+from corgi.core.state.outcomes import Outcome
+from corgi.lab.sim.disk import read_each
+from corgi.lab.sim.rounds import messages_in
 from corgi.wire.messages import CreateTopic
 from fake_connection import Connection
 

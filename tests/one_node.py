@@ -14,8 +14,6 @@ from corgi.base.levels import Level, require
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
-from corgi.broker.groups.object_cache import ObjectCache
-from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.links.links import Links
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.loads import GroupLoads
@@ -23,6 +21,8 @@ from corgi.broker.node.requests import Requests
 from corgi.broker.node.services import Services
 from corgi.broker.node.status import status_reply
 from corgi.broker.options import NodeOptions
+from corgi.broker.paxos_groups.object_cache import ObjectCache
+from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.progress import Progress
 from corgi.broker.service.changes import GroupChanges
@@ -30,11 +30,11 @@ from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
-from corgi.paxos.messages import PeerMessage
-from corgi.paxos.quorum import Members
-from corgi.state.commands import encode_epoch
-from corgi.state.machine import Machine
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos.messages import PeerMessage
+from corgi.core.paxos.quorum import Members
+from corgi.core.state.commands import encode_epoch
+from corgi.core.state.machine import Machine
+from corgi.core.state.outcomes import Outcome
 from corgi.wire import messages as m
 from corgi.wire.messages import StatusReply
 from timed_values import value_at

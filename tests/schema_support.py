@@ -14,7 +14,7 @@ from typing import Any
 import fastavro
 from google.protobuf import descriptor_pb2, text_format
 
-from corgi.schemas.framing import Schema
+from corgi.gateway.schemas.framing import Schema
 
 AVRO, PROTOBUF, JSON, NESTED_AVRO, NESTED_PROTOBUF, NULLS, CHAIN = range(1, 8)
 ORDER = {

@@ -26,7 +26,7 @@ from corgi.base.settlements import Cause
 from corgi.broker.node.node import Node
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Delivery
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.node_messages import Heartbeat
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q
 from corgi.wire.dedup_messages import PublishOnce

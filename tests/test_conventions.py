@@ -84,7 +84,7 @@ NAMES_A_MODULE = re.compile(r"`(?:corgi[./])?([a-z]+(?:[./][a-z_]+)+)`")
 
 
 def complaints_about_names(text: str) -> Iterator[str]:
-    """Check that each qualified name (`paxos/replica`, `corgi.sim.run`) refers to an existing module or is in one."""
+    """Check that each qualified name (`core/paxos/replica`, `corgi.lab.sim.run`) is a module or is in one."""
     for name in NAMES_A_MODULE.findall(text):
         parts = re.split(r"[./]", name)
         if parts[-1] in FILE_TYPES or not (SOURCE / parts[0]).is_dir():
@@ -97,7 +97,7 @@ def complaints_about_names(text: str) -> Iterator[str]:
 REPLICA_PACKAGES = (
     "replication",
     "election",
-    "groups",
+    "paxos_groups",
     "node",
     "peers",
     "time",
@@ -228,7 +228,9 @@ def test_modules_have_docstrings() -> None:
     assert not [line for path in modules for line in told(path, complaints_about_module(text_of(path)))]
 
 
-@pytest.mark.parametrize(("text", "count"), [("`paxos/replicas`", 1), ("``paxos.replica.Replica``", 0), ("`a.b`", 0)])
+@pytest.mark.parametrize(
+    ("text", "count"), [("`core/paxos/replicas`", 1), ("``core.paxos.replica.Replica``", 0), ("`a.b`", 0)]
+)
 def test_missing_module_is_detected(text: str, count: int) -> None:
     assert len(list(complaints_about_names(text))) == count
 
@@ -248,7 +250,7 @@ def test_direct_group_access_is_detected(line: str, count: int) -> None:
 
 
 def test_services_do_not_access_paxos_groups_directly() -> None:
-    files = [*SOURCE.glob("broker/*/**/*.py"), *SOURCE.glob("kafka/**/*.py")]
+    files = list(SOURCE.glob("broker/*/**/*.py"))
     readers = [path for path in files if path.parent.name not in REPLICA_PACKAGES and ".machine" in text_of(path)]
     assert readers
     assert not [line for path in readers for line in told(path, complaints_about_reaching(text_of(path)))]
@@ -325,6 +327,7 @@ def test_every_package_has_its_place_in_the_import_order() -> None:
     )
     placed = {name.removeprefix("corgi.") for layer in layers for name in re.findall(r"[\w.]+", layer)}
     packages = {path.parent.name for path in SOURCE.glob("[!_]*/*.py")}
+    assert len(packages) <= 12
     assert packages <= placed, "a package is missing from the layers in pyproject.toml"
     guide = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     assert not [name for name in sorted(placed) if f"`{name}`" not in guide], "CONTRIBUTING.md lacks a package"

@@ -13,9 +13,9 @@ from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import Offset
 from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.broker.topics.compaction import Compaction
-from corgi.state.chunking import chunkable_count
-from corgi.state.commands import encode_feature_level, encode_log_start
-from corgi.state.transaction_rules import encode_marker, encode_transaction_open
+from corgi.core.state.chunking import chunkable_count
+from corgi.core.state.commands import encode_feature_level, encode_log_start
+from corgi.core.state.transaction_rules import encode_marker, encode_transaction_open
 from one_node import OneNode
 
 RETENTION_S = 10.0

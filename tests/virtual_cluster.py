@@ -12,11 +12,11 @@ import pytest
 from corgi.base import levels, limits
 from corgi.broker.node.node import Node
 from corgi.client.corgi import Connecting
-from corgi.sim.clients.machines import CLIENT_FAILED
-from corgi.sim.clients.sessions import Connections
-from corgi.sim.cluster import Cluster, ClusterOptions, address_of
-from corgi.sim.loop import SimLoop
-from corgi.sim.world import WALL_AT_ZERO_MS, World
+from corgi.lab.sim.clients.machines import CLIENT_FAILED
+from corgi.lab.sim.clients.sessions import Connections
+from corgi.lab.sim.cluster import Cluster, ClusterOptions, address_of
+from corgi.lab.sim.loop import SimLoop
+from corgi.lab.sim.world import WALL_AT_ZERO_MS, World
 from virtual_transport import VirtualShell
 from waiting import eventually
 

@@ -9,9 +9,9 @@ from corgi.base.errors import CorgiError
 from corgi.client.core.links import Address
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.shell import Shell
-from corgi.sim.clients.sdk import DIAL_S
-from corgi.sim.clients.sessions import Connections, SimSession
-from corgi.sim.cluster import CLUSTER, node_at
+from corgi.lab.sim.clients.sdk import DIAL_S
+from corgi.lab.sim.clients.sessions import Connections, SimSession
+from corgi.lab.sim.cluster import CLUSTER, node_at
 from corgi.wire.messages import WireMessage
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession

@@ -18,12 +18,12 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
 from corgi.base.ports import Message, SnapshotName
+from corgi.broker.kafka.codec import Body, write_body
+from corgi.broker.kafka.context import KafkaContext, KafkaOptions
+from corgi.broker.kafka.session import KafkaSession
+from corgi.broker.kafka.table import APIS
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.kafka.codec import Body, write_body
-from corgi.kafka.context import KafkaContext, KafkaOptions
-from corgi.kafka.session import KafkaSession
-from corgi.kafka.table import APIS
 from corgi.wire.frame import encode_frame
 from memory_cluster import MemoryWal, TestClock
 

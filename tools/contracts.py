@@ -13,18 +13,24 @@ from importlinter import Contract, ContractCheck, fields, output
 
 
 class PureContract(Contract):
-    """No module of `packages` imports, even indirectly, a `forbidden` module outside its own package."""
+    """No module of `packages` imports, even indirectly, a `forbidden` module outside its own package.
+
+    The subpackages in `without` are not checked, but a module that imports them is.
+    """
 
     type_name = "pure"
 
     packages = fields.SetField(subfield=fields.StringField())
     forbidden = fields.SetField(subfield=fields.StringField())
+    without = fields.SetField(subfield=fields.StringField(), required=False)
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
         """Collect the shortest chain of imports from each offending module."""
         packages = sorted(cast("set[str]", self.packages))
         forbidden = sorted(cast("set[str]", self.forbidden))
         chains = [chain for package in packages for chain in _chains_out(graph, package, forbidden)]
+        without = cast("set[str] | None", self.without) or set()
+        chains = [chain for chain in chains if not any(_is_within(chain[0], package) for package in without)]
         # Do not report a module merely because it imports another offender.
         firsts = {chain[0] for chain in chains}
         reported = [chain for chain in chains if not firsts.intersection(chain[1:])]

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from corgi.sim.mutants import MUTANTS, Mutant
-from corgi.sim.run import Result, run_seed
+from corgi.lab.sim.mutants import MUTANTS, Mutant
+from corgi.lab.sim.run import Result, run_seed
 
 FILE = Path(__file__).resolve().parent.parent / "tests" / "sim" / "mutant_seeds.json"
 

@@ -29,8 +29,8 @@ from benchmarks.brokers.client import Client
 from benchmarks.brokers.cpu import processor_s
 from benchmarks.brokers.page_cache import backed_free_memory, evict
 
-from corgi.bench.histogram import Histogram
-from corgi.bench.values import make_values
+from corgi.lab.bench.histogram import Histogram
+from corgi.lab.bench.values import make_values
 
 PARTITIONS = 3  # if the broker has partitions
 WORKERS = 3  # that compete for jobs, each with its own connection and up to 1,000 jobs in flight

@@ -24,9 +24,9 @@ from types import FrameType, FunctionType, ModuleType
 
 from corgi.__main__ import main
 from corgi.base.limits import KIB, MIB
+from corgi.core.state.index import PartitionLog
+from corgi.lab.sim.limits import shrunk
 from corgi.server import assemble
-from corgi.sim.limits import shrunk
-from corgi.state.index import PartitionLog
 
 COUNT = signal.SIGRTMIN
 SUFFIX = ".objects.jsonl"
@@ -34,8 +34,8 @@ LISTED_BYTES_MIN = 2_000
 SMALL_TABLES = "SMALL_TABLES"
 PRODUCER_IDLE_S = 600.0
 LIMITS = {
-    ("delivery.limits", "COLD_CACHE_BYTES"): MIB,
-    ("delivery.limits", "COLD_CACHE_VALUES"): 2_048,
+    ("core.delivery.limits", "COLD_CACHE_BYTES"): MIB,
+    ("core.delivery.limits", "COLD_CACHE_VALUES"): 2_048,
     ("broker.service.boundaries", "CACHE_BYTES"): MIB // 2,
     ("broker.queues.storage.queue_files", "CACHE_BYTES"): MIB,
     ("broker.queues.led_partitions", "OPENED_BYTES"): MIB,
@@ -44,9 +44,9 @@ LIMITS = {
     ("broker.trace.index", "POSTINGS_MAX"): 50_000,
     ("broker.topics.retention", "SYSTEM_BYTES"): 128 * KIB,
     ("broker.topics.compaction", "TIMERS_BYTES_MIN"): 32 * KIB,
-    ("state.ending_ranges", "ENTRIES_MAX"): 2_048,
-    ("state.producer_names", "NAMES_MAX"): 1_000,
-    ("state.topics", "DELETED_NAMES_MAX"): 100,
+    ("core.state.ending_ranges", "ENTRIES_MAX"): 2_048,
+    ("core.state.producer_names", "NAMES_MAX"): 1_000,
+    ("core.state.topics", "DELETED_NAMES_MAX"): 100,
 }
 
 

@@ -31,13 +31,13 @@ from rich.panel import Panel
 from rich.table import Table
 
 import corgi
-from corgi.bench.failover import busiest_leader
+from corgi.lab.bench.failover import busiest_leader
 from corgi.server.local import LocalOptions
 
 PARTITIONS = 4
 WORKERS = 2
 # The server with 2 MiB log segments. Space is freed in whole segments, and one of the usual 64 MiB holds all jobs.
-NODE_PROGRAM = ("corgi.chaos.node_process",)
+NODE_PROGRAM = ("corgi.lab.chaos.node_process",)
 PUBLISH_CHUNK_BYTES = 1_000_000
 TRACES_AT_ONCE = 64
 POLL_S = 0.02

@@ -16,10 +16,10 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 import corgi
-from corgi.bench.audit import Verdict, audit
-from corgi.bench.failover import busiest_leader
-from corgi.bench.histogram import Histogram
-from corgi.bench.pace import schedule
+from corgi.lab.bench.audit import Verdict, audit
+from corgi.lab.bench.failover import busiest_leader
+from corgi.lab.bench.histogram import Histogram
+from corgi.lab.bench.pace import schedule
 from corgi.server.local import LocalCluster
 
 DATA = Path(__file__).resolve().parent.parent / "data" / "flights-2013-01.csv.gz"

@@ -9,10 +9,7 @@ from __future__ import annotations
 import os
 import sys
 
-SERVER_PACKAGES = (
-    "backup", "bench", "broker", "chaos", "cli", "delivery", "gateway", "gossip", "history", "kafka", "log", "mirror",
-    "paxos", "runtime", "schemas", "server", "sim", "state", "testing",
-)  # fmt: skip
+SERVER_PACKAGES = ("broker", "cli", "core", "gateway", "lab", "mirror", "server", "testing")
 _UNINSTALL = "pip uninstall corgi-client corgi-mq"
 
 

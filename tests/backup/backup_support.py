@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from corgi.backup.stores import open_store
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
+from corgi.server.backup.stores import open_store
 from corgi.server.ports import reserve_free
 from process_cluster import ProcessCluster
 from waiting import eventually_sync

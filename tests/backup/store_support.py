@@ -6,9 +6,9 @@ import io
 import json
 
 import corgi
-from corgi.backup.stores import open_store
 from corgi.base.objects import slot_in
 from corgi.cli.main import main
+from corgi.server.backup.stores import open_store
 from process_cluster import ProcessCluster
 from waiting import eventually_sync
 

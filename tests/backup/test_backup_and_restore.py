@@ -16,10 +16,10 @@ import pytest
 from backup_support import S3_CREDENTIALS, RestoredCluster, command, s3_server, succeeds
 
 import corgi
-from corgi.backup.stores import FolderStore
-from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
 from corgi.client.admin.health import check_health
+from corgi.server.backup.stores import FolderStore
+from corgi.server.backup.upload import Progress, Upload
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually
 

@@ -10,11 +10,11 @@ import pytest
 from backup_support import RestoredCluster, succeeds
 
 import corgi
-from corgi.backup.stores import FolderStore
-from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
-from corgi.history.model import OK, UNKNOWN, History, Partition, Transaction
-from corgi.history.verdicts import verify
+from corgi.lab.history.model import OK, UNKNOWN, History, Partition, Transaction
+from corgi.lab.history.verdicts import verify
+from corgi.server.backup.stores import FolderStore
+from corgi.server.backup.upload import Progress, Upload
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually
 

@@ -8,12 +8,12 @@ from datetime import timedelta
 import pytest
 from fake_bucket import HANG, NOWHERE, Response, error, fake_bucket, use_dummy_credentials
 
-from corgi.backup import bucket_clients, buckets
-from corgi.backup.bucket_clients import resolve_bucket
-from corgi.backup.buckets import Patience
-from corgi.backup.stores import IMPATIENT, open_node_store, open_store
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.server.backup import bucket_clients, buckets
+from corgi.server.backup.bucket_clients import resolve_bucket
+from corgi.server.backup.buckets import Patience
+from corgi.server.backup.stores import IMPATIENT, open_node_store, open_store
 from corgi.server.cluster_folder import ClusterFolder
 from corgi.server.machine_files import Site
 from waiting import PATIENCE_S

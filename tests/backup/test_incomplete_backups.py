@@ -12,15 +12,15 @@ import pytest
 from backup_support import RestoredCluster, command, succeeds
 
 import corgi
-from corgi.backup import layout, upload
-from corgi.backup.layout import GroupBackup, Manifest, Stored
-from corgi.backup.memory_groups import encode_state
-from corgi.backup.source import Cut
-from corgi.backup.stores import FolderStore
 from corgi.base.errors import CorgiError
 from corgi.base.objects import FIRST_OBJECT, slot_in
 from corgi.cli.main import main
-from corgi.state.machine import Machine
+from corgi.core.state.machine import Machine
+from corgi.server.backup import layout, upload
+from corgi.server.backup.layout import GroupBackup, Manifest, Stored
+from corgi.server.backup.memory_groups import encode_state
+from corgi.server.backup.source import Cut
+from corgi.server.backup.stores import FolderStore
 from corgi.wire.backup_messages import CutPart
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync

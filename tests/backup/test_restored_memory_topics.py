@@ -7,9 +7,9 @@ from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
-from corgi.backup.archive import Archive
-from corgi.backup.stores import FolderStore
 from corgi.broker.backup.barriers import CutBarriers
+from corgi.server.backup.archive import Archive
+from corgi.server.backup.stores import FolderStore
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually
 

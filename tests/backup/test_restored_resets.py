@@ -7,10 +7,10 @@ import pytest
 from backup_support import RestoredCluster
 
 import corgi
-from corgi.backup.stores import FolderStore
-from corgi.backup.upload import Upload
 from corgi.broker.consumers import reset_writes, resets
 from corgi.broker.service.futures import Future
+from corgi.server.backup.stores import FolderStore
+from corgi.server.backup.upload import Upload
 from virtual_cluster import VirtualCluster
 from waiting import eventually
 

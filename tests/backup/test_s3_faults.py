@@ -19,8 +19,8 @@ from confluent_kafka import Consumer, TopicPartition
 from store_support import cluster_with, objects, store_command
 
 import corgi
-from corgi.backup.stores import open_store
 from corgi.broker.objects.evidence import Record
+from corgi.server.backup.stores import open_store
 from gateway.gateway_support import http_client
 from gateway.sqs_support import Queue, sqs_client
 from waiting import PATIENCE_S, eventually_sync

@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from corgi.backup.restore import _LogWriter, restoring
-from corgi.backup.salvage import Salvage
-from corgi.backup.survivor import Survivor
 from corgi.base.command import encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import make_ballot
 from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.log.record import LogIdentity
-from corgi.runtime.folder import SPOOL, WAL, Folder, read_identity
-from corgi.runtime.segments import segment_path
-from corgi.state.nodes import NodeRecord
+from corgi.core.log.record import LogIdentity
+from corgi.core.state.nodes import NodeRecord
+from corgi.server.backup.restore import _LogWriter, restoring
+from corgi.server.backup.salvage import Salvage
+from corgi.server.backup.survivor import Survivor
+from corgi.server.runtime.folder import SPOOL, WAL, Folder, read_identity
+from corgi.server.runtime.segments import segment_path
 
 pytestmark = pytest.mark.long
 

@@ -10,9 +10,9 @@ import pytest
 from backup_support import s3_server
 from fake_bucket import fake_bucket, use_dummy_credentials
 
-from corgi.backup.stores import FolderStore, open_store
 from corgi.base.errors import CorgiError
 from corgi.base.objects import Span
+from corgi.server.backup.stores import FolderStore, open_store
 
 pytestmark = pytest.mark.long
 

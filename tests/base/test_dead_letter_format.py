@@ -21,7 +21,7 @@ from corgi.base.partitioners import partition_of
 from corgi.base.records import RecordFields, decode_batch, encode_batch
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
-from corgi.state.settings import check_letter_limit, check_level, check_settings
+from corgi.core.state.settings import check_letter_limit, check_level, check_settings
 
 ORIGIN = d.Origin("t" * 249, 9_999, 2**62)
 LONGEST_ERROR = "\N{DOG}" * 5_000

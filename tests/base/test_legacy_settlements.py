@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.legacy_settlements import decode_request, encode_request
 from corgi.base.records import decode_batch
 from corgi.base.settlements import Cause, Mode, Verdict
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement
 from corgi.wire.queue_messages import SettleMessages
 
 LEVEL_5 = levels.Level(5)

@@ -8,9 +8,9 @@ from typing import get_args, get_type_hints
 import pytest
 
 import corgi
-from corgi.auth.access import Access, Consumer, Kind, Operation
-from corgi.auth.roles import expand
 from corgi.base import job_results
+from corgi.base.auth.access import Access, Consumer, Kind, Operation
+from corgi.base.auth.roles import expand
 from corgi.base.ids import TopicId
 from corgi.base.part_names import dead_topic, retry_topic
 from corgi.base.queue_parts import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.bench.audit import Item, Verdict, audit
+from corgi.lab.bench.audit import Item, Verdict, audit
 
 SENT: list[Item] = [("a", 1), ("b", 1), ("a", 2), ("a", 3)]
 

@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from corgi.bench.chart import BOTTOM, HEIGHT, TOP, Chart, draw
+from corgi.lab.bench.chart import BOTTOM, HEIGHT, TOP, Chart, draw
 
 SVG = "{http://www.w3.org/2000/svg}"
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.bench.histogram import Histogram, _index, _upper
+from corgi.lab.bench.histogram import Histogram, _index, _upper
 
 DURATIONS = st.lists(st.floats(min_value=0.0, max_value=100.0), min_size=1, max_size=300)
 

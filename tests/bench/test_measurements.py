@@ -12,26 +12,26 @@ from xml.etree import ElementTree
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.bench import backlog as backlog_module
-from corgi.bench.backlog import BacklogOptions, Handled, backlog, blocked_key
-from corgi.bench.delays import DelaysOptions, delays
-from corgi.bench.echo import EchoOptions, echo
-from corgi.bench.failover import FailoverOptions, Publishes, failover, terms_ms
-from corgi.bench.memory import MemoryOptions, memory
-from corgi.bench.pace import schedule
-from corgi.bench.publish import PublishOptions, publish_latency
-from corgi.bench.queue_isolation import IsolationOptions, queue_isolation
-from corgi.bench.queues import QueuesOptions, queues
-from corgi.bench.rebalance import RebalanceOptions, rebalance
-from corgi.bench.reclaim import ReclaimOptions, reclaim
-from corgi.bench.requests import RequestsOptions, requests
-from corgi.bench.slow import SlowOptions, slow_beside_fast
-from corgi.bench.target import Target, TargetOptions, file_system, median_of, target
-from corgi.bench.throughput import ThroughputOptions, Via, throughput
-from corgi.bench.timer_list import TimerListOptions, timer_list
-from corgi.bench.traces import TracesOptions, traces
-from corgi.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 from corgi.cli.main import main
+from corgi.lab.bench import backlog as backlog_module
+from corgi.lab.bench.backlog import BacklogOptions, Handled, backlog, blocked_key
+from corgi.lab.bench.delays import DelaysOptions, delays
+from corgi.lab.bench.echo import EchoOptions, echo
+from corgi.lab.bench.failover import FailoverOptions, Publishes, failover, terms_ms
+from corgi.lab.bench.memory import MemoryOptions, memory
+from corgi.lab.bench.pace import schedule
+from corgi.lab.bench.publish import PublishOptions, publish_latency
+from corgi.lab.bench.queue_isolation import IsolationOptions, queue_isolation
+from corgi.lab.bench.queues import QueuesOptions, queues
+from corgi.lab.bench.rebalance import RebalanceOptions, rebalance
+from corgi.lab.bench.reclaim import ReclaimOptions, reclaim
+from corgi.lab.bench.requests import RequestsOptions, requests
+from corgi.lab.bench.slow import SlowOptions, slow_beside_fast
+from corgi.lab.bench.target import Target, TargetOptions, file_system, median_of, target
+from corgi.lab.bench.throughput import ThroughputOptions, Via, throughput
+from corgi.lab.bench.timer_list import TimerListOptions, timer_list
+from corgi.lab.bench.traces import TracesOptions, traces
+from corgi.lab.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 
 pytestmark = [pytest.mark.long, pytest.mark.extended]
 
@@ -182,8 +182,8 @@ def test_traces_are_measured_before_and_after_a_failover(cluster: Target) -> Non
 
 @pytest.mark.campaign
 def test_queue_isolation_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.bench.queue_isolation.ROUNDS", 1)
-    monkeypatch.setattr("corgi.bench.queue_isolation.SAMPLES", 3)
+    monkeypatch.setattr("corgi.lab.bench.queue_isolation.ROUNDS", 1)
+    monkeypatch.setattr("corgi.lab.bench.queue_isolation.SAMPLES", 3)
     with target(TargetOptions(groups=1)) as own:
         found = asyncio.run(queue_isolation(own, IsolationOptions(backlog=2_000, readers=20, busy=20)))
     assert list(found) == ["fairness", "readers", "sparse", "backlog", "retries"]

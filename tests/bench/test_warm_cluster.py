@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.bench.warm_cluster import WarmCluster
+from corgi.lab.bench.warm_cluster import WarmCluster
 from process_cluster import patient_options
 
 pytestmark = pytest.mark.long

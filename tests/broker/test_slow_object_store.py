@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from corgi.base.errors import CorgiError
-from corgi.broker.groups.object_stores import STRETCHED_S, ObjectStores
+from corgi.broker.paxos_groups.object_stores import STRETCHED_S, ObjectStores
 
 
 class SlowStore:

@@ -8,9 +8,9 @@ import json
 import sys
 from pathlib import Path
 
-from corgi.chaos.conductor import ChaosOptions, run_chaos
-from corgi.chaos.node_process import main
-from corgi.sim.mutants import MUTANTS
+from corgi.lab.chaos.conductor import ChaosOptions, run_chaos
+from corgi.lab.chaos.node_process import main
+from corgi.lab.sim.mutants import MUTANTS
 
 
 def run(folder: Path) -> list[str]:

@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-from corgi.chaos import conductor, namespaces, switch_process
-from corgi.chaos.client_processes import AVAILABLE
-from corgi.chaos.cluster import ChaosCluster
-from corgi.chaos.conductor import ChaosOptions, run_chaos
-from corgi.chaos.drain import Drained, drain
-from corgi.chaos.health import wait_healthy
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.corgi import connect
+from corgi.lab.chaos import conductor, namespaces, switch_process
+from corgi.lab.chaos.client_processes import AVAILABLE
+from corgi.lab.chaos.cluster import ChaosCluster
+from corgi.lab.chaos.conductor import ChaosOptions, run_chaos
+from corgi.lab.chaos.drain import Drained, drain
+from corgi.lab.chaos.health import wait_healthy
 from effort import CAMPAIGN
 from process_cluster import caught_up, patient_options
 from waiting import PATIENCE_S

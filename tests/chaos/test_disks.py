@@ -11,8 +11,7 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind
-from corgi.chaos import disks, node_process
-from corgi.log.record import (
+from corgi.core.log.record import (
     DATA_FROM,
     BatchHeader,
     LogIdentity,
@@ -22,8 +21,9 @@ from corgi.log.record import (
     padded,
     segment_seed,
 )
-from corgi.log.recovery import Scan
-from corgi.runtime.segments import segment_path
+from corgi.core.log.recovery import Scan
+from corgi.lab.chaos import disks, node_process
+from corgi.server.runtime.segments import segment_path
 from corgi.server.signals import daemon_signals
 
 IDENTITY = LogIdentity(b"c" * 16, NodeId(1))

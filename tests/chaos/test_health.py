@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.chaos import health
 from corgi.client.corgi import Corgi
+from corgi.lab.chaos import health
 from corgi.wire.messages import GroupStatus, StatusReply
 
 TWO, THREE = NodeId(2), NodeId(3)

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from corgi.chaos.conductor import ChaosOptions
-from corgi.chaos.lasting_faults import LASTING_FAULTS
-from corgi.chaos.lasting_kinds import flapping_groups, is_reported
-from corgi.chaos.process_faults import host_name, resolve, unread_output
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
+from corgi.lab.chaos.conductor import ChaosOptions
+from corgi.lab.chaos.lasting_faults import LASTING_FAULTS
+from corgi.lab.chaos.lasting_kinds import flapping_groups, is_reported
+from corgi.lab.chaos.process_faults import host_name, resolve, unread_output
 
 LEAK = """
 import os
-from corgi.chaos.process_faults import leaking_descriptors
+from corgi.lab.chaos.process_faults import leaking_descriptors
 with leaking_descriptors():
     try:
         os.pipe()

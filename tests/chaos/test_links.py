@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from corgi.chaos.links import BUFFERED_BYTES_MAX, IN, LOOPBACK, OUT, Link
+from corgi.lab.chaos.links import BUFFERED_BYTES_MAX, IN, LOOPBACK, OUT, Link
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from corgi.chaos import conductor
-from corgi.chaos.namespace import OWN, standing_in
-from corgi.chaos.namespaces import Namespaces, made
-from corgi.chaos.network import CLIENTS
-from corgi.chaos.schedule import turns
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
+from corgi.lab.chaos import conductor
+from corgi.lab.chaos.namespace import OWN, standing_in
+from corgi.lab.chaos.namespaces import Namespaces, made
+from corgi.lab.chaos.network import CLIENTS
+from corgi.lab.chaos.schedule import turns
 from process_exit import wait_until_gone
 from waiting import PATIENCE_S
 
@@ -147,7 +147,7 @@ def test_namespaces_end_with_a_process_that_is_killed() -> None:
     """The switch exits with the process, and the namespaces disappear with the switch."""
     script = (
         "import json, sys\n"
-        "from corgi.chaos.namespaces import Namespaces\n"
+        "from corgi.lab.chaos.namespaces import Namespaces\n"
         "network = Namespaces(1)\n"
         "print(json.dumps([network.path(1), network._process.pid]), flush=True)\n"
         "sys.stdin.read()\n"

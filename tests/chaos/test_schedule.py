@@ -4,9 +4,9 @@ import re
 from itertools import islice
 from pathlib import Path
 
-from corgi.chaos.conductor import ALL_KINDS
-from corgi.chaos.faults import KINDS
-from corgi.chaos.schedule import turns
+from corgi.lab.chaos.conductor import ALL_KINDS
+from corgi.lab.chaos.faults import KINDS
+from corgi.lab.chaos.schedule import turns
 
 EVERY = list(KINDS.values())
 

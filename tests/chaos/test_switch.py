@@ -6,8 +6,8 @@ import struct
 
 import pytest
 
-from corgi.chaos.packets import ACK, FIN, RST, SYN, address, destination, resets, segment_at
-from corgi.chaos.switch import CALM, DELAYED_MAX, Condition, Out, Switch
+from corgi.lab.chaos.packets import ACK, FIN, RST, SYN, address, destination, resets, segment_at
+from corgi.lab.chaos.switch import CALM, DELAYED_MAX, Condition, Out, Switch
 
 ENDS = [address(f"10.77.0.{host}") for host in (1, 2, 3)]
 PORTS = (40_000, 7_450)

@@ -6,7 +6,7 @@ import asyncio
 import random
 
 import corgi
-from corgi.chaos.traces import missing_in_traces
+from corgi.lab.chaos.traces import missing_in_traces
 from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S, eventually
 

@@ -12,7 +12,7 @@ import pytest
 from cyclopts import App
 
 import corgi
-from corgi.auth.credentials import SCRAM_SHA_256, Derivation, credential_of
+from corgi.base.auth.credentials import SCRAM_SHA_256, Derivation, credential_of
 from corgi.cli import connection
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import build, main

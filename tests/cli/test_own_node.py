@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.auth.tokens import RECOVERY_FILE
+from corgi.base.auth.tokens import RECOVERY_FILE
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.server.ports import reserve_free

@@ -14,7 +14,7 @@ from confluent_kafka import Producer, TopicCollection
 from confluent_kafka import admin as kafka
 
 import corgi
-from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
+from corgi.base.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
 from corgi.base.dead_letters import UNVERIFIED, Origin, letter
 from corgi.base.directory import Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
@@ -30,7 +30,7 @@ from corgi.client.core.links import Address
 from corgi.client.corgi import connect_with_memory
 from corgi.client.transport import known_nodes
 from corgi.client.transport.requests import ask_for, route_of
-from corgi.runtime import listening, net
+from corgi.server.runtime import listening, net
 from corgi.testing.embedded import Broker
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q

@@ -25,10 +25,10 @@ from object_support import (  # noqa: F401 - two are fixtures
 
 import corgi
 from corgi.base.objects import slot_in
-from corgi.broker.groups import object_cache
+from corgi.broker.paxos_groups import object_cache
 from corgi.client.admin.health import check_health
 from corgi.client.transport.requests import ask_for
-from corgi.sim.object_store import Bucket
+from corgi.lab.sim.object_store import Bucket
 from corgi.wire.messages import Fetch, FetchReply
 from waiting import eventually
 

@@ -9,10 +9,10 @@ import corgi
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import OVERLOADED, CorgiError
-from corgi.broker.groups import proposals
+from corgi.broker.paxos_groups import proposals
 from corgi.broker.queues import timer_purge
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 
 pytestmark = pytest.mark.virtual_cluster(nodes=1, groups=1)
 

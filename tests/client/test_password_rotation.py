@@ -14,8 +14,8 @@ from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
-from corgi.auth.credentials import MECHANISMS
 from corgi.base import levels
+from corgi.base.auth.credentials import MECHANISMS
 from corgi.base.directory import Edit
 from corgi.cli.main import main
 from corgi.cli.mirror import SourceOptions

@@ -11,7 +11,7 @@ from corgi.base import levels
 from corgi.base.limits import KIB
 from corgi.broker.storage.rewrite_plan import RewritePlan
 from corgi.broker.storage.space_use import SpaceUse
-from corgi.log.writer import Journal
+from corgi.core.log.writer import Journal
 
 pytestmark = [
     pytest.mark.long,

@@ -29,7 +29,7 @@ from corgi.base.errors import IN_DOUBT_CODES
 from corgi.broker.objects.custody import ROUND_S
 from corgi.broker.objects.evidence import Record
 from corgi.client.admin.object_store import describe_store, fail_over_store, misplaced
-from corgi.sim.object_store import LOCATION, Contents
+from corgi.lab.sim.object_store import LOCATION, Contents
 from corgi.wire.store_messages import StoreAction
 from waiting import eventually
 

@@ -29,7 +29,7 @@ import corgi
 from corgi.base.objects import slot_in
 from corgi.broker.objects.evidence import Record
 from corgi.client.admin.object_store import describe_store, misplaced
-from corgi.sim.object_store import LOCATION, Contents
+from corgi.lab.sim.object_store import LOCATION, Contents
 from corgi.wire.store_messages import StoreAction
 from waiting import eventually
 

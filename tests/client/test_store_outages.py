@@ -30,7 +30,7 @@ import corgi
 from corgi.client.admin.health import check_health
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask
-from corgi.sim.object_store import Contents
+from corgi.lab.sim.object_store import Contents
 from corgi.wire.messages import Fetch
 from corgi.wire.store_messages import StoreAction
 from waiting import eventually

@@ -32,7 +32,7 @@ from corgi.base.objects import FIRST_OWNED_SERIAL, object_slot
 from corgi.broker.objects.cleanup import ORPHAN_HOLDS
 from corgi.broker.objects.custody import CHECK_S
 from corgi.broker.objects.evidence import Record
-from corgi.sim.object_store import Contents
+from corgi.lab.sim.object_store import Contents
 from corgi.wire.store_messages import StoreAction
 from waiting import eventually
 

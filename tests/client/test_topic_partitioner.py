@@ -6,7 +6,7 @@ import pytest
 
 import corgi
 from corgi.base.partitioners import partition_of
-from corgi.sim.clients.sessions import SimSession
+from corgi.lab.sim.clients.sessions import SimSession
 from corgi.wire.messages import PARTITIONERS_VERSION
 
 PARTITIONS = 7

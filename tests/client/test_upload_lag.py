@@ -14,10 +14,10 @@ from object_support import (  # noqa: F401 - two are fixtures
     shared_bucket,
 )
 
-from corgi.backup.source import resume_restored
 from corgi.base.limits import CLOCK_STEP_MS
 from corgi.client.admin.health import check_health
 from corgi.client.admin.object_findings import LAG_WARNING_S
+from corgi.server.backup.source import resume_restored
 from waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=1, groups=1, object_bytes=OBJECT_BYTES)]

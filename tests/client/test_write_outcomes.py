@@ -11,7 +11,7 @@ from write_calls import FORMS, NOT_WRITES, TIMEOUT_S, WRITES, a_group, offsets
 import corgi
 from corgi.base import levels
 from corgi.base.errors import IN_DOUBT_CODES, CorgiError
-from corgi.broker.groups import proposals
+from corgi.broker.paxos_groups import proposals
 from corgi.wire.writes import is_write
 
 pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2)

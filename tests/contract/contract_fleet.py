@@ -59,7 +59,7 @@ class Fleet:
         self.folder = folder
         self.failures: dict[str, str] = {}
         self._playing: list[Team] = []
-        options = {"program": ("corgi.chaos.node_process",)} if small_disk else {}
+        options = {"program": ("corgi.lab.chaos.node_process",)} if small_disk else {}
         # With one Paxos group, one node leads every queue, so that all frameworks share each fault.
         self.cluster = ProcessCluster((small_disk or folder) / "cluster", groups=1, kafka_port=0, **options)
         stack.callback(lambda: self.cluster.stop(grace_s=0))

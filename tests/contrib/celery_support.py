@@ -20,7 +20,7 @@ from celery import Celery
 
 from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.paxos.founding import Founding
+from corgi.core.paxos.founding import Founding
 from waiting import PATIENCE_S
 
 embedded = importlib.import_module("corgi.testing.embedded")

@@ -7,8 +7,8 @@ from fake_logs import FakeDisk, FakeLog, Waiter
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
-from corgi.delivery import values as values_module
-from corgi.delivery.values import Values
+from corgi.core.delivery import values as values_module
+from corgi.core.delivery.values import Values
 
 GROUP = GroupId(0)
 SIZE = 1000

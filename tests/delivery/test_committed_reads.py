@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import GroupId, Offset
-from corgi.delivery.committed import gather_for_reader, readable_end
-from corgi.delivery.values import Values
-from corgi.state.partition_transactions import PartitionTransactions
+from corgi.core.delivery.committed import gather_for_reader, readable_end
+from corgi.core.delivery.values import Values
+from corgi.core.state.partition_transactions import PartitionTransactions
 
 BATCH_OFFSETS = 2  # of each batch in a ``FakeLog``
 PRODUCER = 7

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.delivery import limits, turns
-from corgi.delivery.turns import Schedule, Turn
+from corgi.core.delivery import limits, turns
+from corgi.core.delivery.turns import Schedule, Turn
 
 
 class Client:

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import GroupId, Offset
-from corgi.delivery.reads import Gathered, gather
-from corgi.delivery.values import Values
+from corgi.core.delivery.reads import Gathered, gather
+from corgi.core.delivery.values import Values
 
 GROUP = GroupId(0)
 

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 import corgi
-from corgi.bench.tls import TlsCluster
+from corgi.lab.bench.tls import TlsCluster
 from corgi.server.local_node import LocalNode
 from corgi.server.ports import reserve_free
 from process_cluster import patient_options

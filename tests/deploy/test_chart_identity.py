@@ -11,7 +11,7 @@ import pytest
 import yaml
 from chart_support import CHART, CLUSTER_ID, NAMESPACE, ROOT, Manifests, render, template_of
 
-from corgi.auth.providers import Provider
+from corgi.base.auth.providers import Provider
 from corgi.cli.main import build
 from corgi.server.config import load
 

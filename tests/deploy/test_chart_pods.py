@@ -17,7 +17,7 @@ from chart_support import CLUSTER_ID, NAMESPACE, RELEASE, SERVICE, render, unpac
 from small_kubernetes import JobFailedError, Kubernetes
 
 from corgi.cli.main import main
-from corgi.tls import certificates as x
+from corgi.wire.tls import certificates as x
 
 # Dozens of processes start, each for seconds on a busy machine.
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.integration("helm", "user-namespaces")]

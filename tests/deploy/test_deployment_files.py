@@ -22,7 +22,7 @@ from corgi.cli.main import main
 from corgi.server.cluster_folder import ClusterFolder
 from corgi.server.ports import reserve_free
 from corgi.server.systemd import unit_text
-from corgi.tls.certificates import hosts_of, read_certificates
+from corgi.wire.tls.certificates import hosts_of, read_certificates
 
 pytestmark = [pytest.mark.long, pytest.mark.real_processes]
 

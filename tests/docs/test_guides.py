@@ -35,9 +35,9 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.auth.security import Security
+from corgi.base.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.state.topics import default_anchor
+from corgi.core.state.topics import default_anchor
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 

@@ -15,18 +15,18 @@ import msgspec
 from tests.kafka.kafka_world import KafkaClient, KafkaNode
 from tests.kafka.sasl_world import PASSWORD, user
 
-from corgi.auth.access import Access, Kind, Operation, Rule
-from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
-from corgi.auth.security import Security
+from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
+from corgi.base.auth.security import Security
 from corgi.base.limits import KIB
 from corgi.base.records import encode_batch
-from corgi.kafka.api import AnyApi
-from corgi.kafka.codec import Body, Fixed, write_body
-from corgi.kafka.context import UUID_BYTES
-from corgi.kafka.login import AUTHENTICATE, HANDSHAKE
-from corgi.kafka.primitives import put_count, put_text
-from corgi.kafka.receiver import TOKEN_BYTES_MIN, KafkaReceiver
-from corgi.kafka.table import APIS
+from corgi.broker.kafka.api import AnyApi
+from corgi.broker.kafka.codec import Body, Fixed, write_body
+from corgi.broker.kafka.context import UUID_BYTES
+from corgi.broker.kafka.login import AUTHENTICATE, HANDSHAKE
+from corgi.broker.kafka.primitives import put_count, put_text
+from corgi.broker.kafka.receiver import TOKEN_BYTES_MIN, KafkaReceiver
+from corgi.broker.kafka.table import APIS
 from corgi.wire.receiver import Scratch
 
 TOPIC = "a"

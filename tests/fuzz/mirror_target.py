@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.records import encode_batch, restamped
-from corgi.kafka.codec import Body, write_body
+from corgi.broker.kafka.codec import Body, write_body
+from corgi.core.state.mirrored import place_batches
 from corgi.mirror.batches import UncopyableError, prepare
 from corgi.mirror.kafka import messages as m
-from corgi.state.mirrored import place_batches
 
 APIS = list(m.APIS.values())
 

@@ -5,8 +5,8 @@ Its schemas have no arrays and no recursion. Those are bounded only by the worke
 
 import json
 
-from corgi.schemas import formats
-from corgi.schemas.framing import schema_id_of
+from corgi.gateway.schemas import formats
+from corgi.gateway.schemas.framing import schema_id_of
 from schema_support import JSON, NESTED_PROTOBUF, PROTOBUF, SCHEMAS, framed, order
 
 

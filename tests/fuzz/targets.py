@@ -19,7 +19,6 @@ from typing import Any
 import crc32c
 import login_target
 
-from corgi.backup import layout
 from corgi.base import levels
 from corgi.base.batch import CRC_FROM, check_batch
 from corgi.base.command import (
@@ -45,12 +44,10 @@ from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
 from corgi.client.consume.leases.receipts import Receipt, parse_receipt
-from corgi.gateway.bodies import decode_json, inflate, plain_json
-from corgi.gateway.cursors import parse_cursor
-from corgi.log import spool
-from corgi.log.recovery import Scan
-from corgi.log.slots import Run, SlotTable
-from corgi.log.snapshot import (
+from corgi.core.log import spool
+from corgi.core.log.recovery import Scan
+from corgi.core.log.slots import Run, SlotTable
+from corgi.core.log.snapshot import (
     END,
     HEADER_BYTES,
     SECTION_HEADER_BYTES,
@@ -63,18 +60,21 @@ from corgi.log.snapshot import (
     encode_section,
     read_sections,
 )
-from corgi.paxos import catalog, node_messages
-from corgi.paxos import messages as p
-from corgi.runtime.folder import Folder
+from corgi.core.paxos import catalog, node_messages
+from corgi.core.paxos import messages as p
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.topics import TopicRecord, encode_topic_record
+from corgi.gateway.bodies import decode_json, inflate, plain_json
+from corgi.gateway.cursors import parse_cursor
+from corgi.lab.sim.world import SimClock, World
+from corgi.server.backup import layout
 from corgi.server.config import load
 from corgi.server.config_sources import parse_members
 from corgi.server.provisioning import parse_invitation
-from corgi.sim.world import SimClock, World
-from corgi.state.commands import encode_partition_open
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
-from corgi.state.topics import TopicRecord, encode_topic_record
+from corgi.server.runtime.folder import Folder
 from corgi.wire import flow_messages
 from corgi.wire import messages as m
 from corgi.wire.client_session import CallerSession

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from corgi.client.transport.endpoint import resolve
-from corgi.tls import certificates
-from corgi.tls.contexts import accepting_context
-from corgi.tls.layer import TlsLayer
+from corgi.wire.tls import certificates
+from corgi.wire.tls.contexts import accepting_context
+from corgi.wire.tls.layer import TlsLayer
 
 URL = b"corgis://ann:p%40ss@a.example:7450,[::1]:7451?ca=ca.crt&cert=me.crt"
 INVITATION = (

@@ -13,7 +13,7 @@ from corgi.client.corgi import Corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import Running, serve
 from corgi.testing.embedded import Broker
-from corgi.tls import certificates as x
+from corgi.wire.tls import certificates as x
 from waiting import PATIENCE_S
 
 

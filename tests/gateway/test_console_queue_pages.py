@@ -9,7 +9,7 @@ from gateway_support import Site, embedded_site
 from msgspec.structs import replace
 
 import corgi
-from corgi.auth.access import Kind, Operation, Rule
+from corgi.base.auth.access import Kind, Operation, Rule
 from corgi.client.admin import users
 from corgi.client.admin.queues import Queues
 from corgi.gateway.console import visit

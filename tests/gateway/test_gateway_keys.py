@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi import CorgiError
-from corgi.auth.tokens import token_text
+from corgi.base.auth.tokens import token_text
 from corgi.cli.main import main
 from corgi.gateway.sqs import keys
 from corgi.gateway.sqs.keys import GatewayKey

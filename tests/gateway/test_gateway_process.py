@@ -14,7 +14,7 @@ import pytest
 from gateway_support import embedded_site, events_of, gateway_for, http_client, problem
 
 import corgi
-from corgi.tls.certificates import Authority, certificate_text, key_text, new_key
+from corgi.wire.tls.certificates import Authority, certificate_text, key_text, new_key
 from process_cluster import ProcessCluster
 from waiting import eventually
 

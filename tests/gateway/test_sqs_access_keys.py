@@ -20,8 +20,8 @@ from botocore.exceptions import ClientError
 from sqs_support import ADMIN, Queue, Site, bodies, code_of, redrive_to, threaded_site
 
 from corgi import CorgiError
-from corgi.auth.access import Kind, Operation, Rule
-from corgi.auth.policy import record_of
+from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.policy import record_of
 from corgi.base.directory import Edit
 from corgi.cli.main import main
 from corgi.client.admin.users import _change

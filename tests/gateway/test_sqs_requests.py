@@ -16,7 +16,7 @@ from sqs_api_support import (
 )
 from sqs_support import Site, bodies, code_of
 
-from corgi.auth.tokens import token_text
+from corgi.base.auth.tokens import token_text
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.sqs.keys import GatewayKey, add_key
 

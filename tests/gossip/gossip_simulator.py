@@ -14,10 +14,10 @@ from functools import partial
 from corgi.base.gossip import Packet, Status
 from corgi.base.ids import NodeId
 from corgi.base.limits import HEARTBEAT_S
-from corgi.gossip.membership import Membership
-from corgi.gossip.probes import PROBE_S
-from corgi.paxos.node_messages import Gossip
-from corgi.sim.world import WALL_AT_ZERO_MS, World
+from corgi.core.gossip.membership import Membership
+from corgi.core.gossip.probes import PROBE_S
+from corgi.core.paxos.node_messages import Gossip
+from corgi.lab.sim.world import WALL_AT_ZERO_MS, World
 from corgi.wire.frame import encode_frame
 
 HEADERS_BYTES = 52  # IPv4 and TCP headers, with timestamps

@@ -7,10 +7,10 @@ import pytest
 from corgi.base.gossip import RUMOURS_MAX, Rumour, Status
 from corgi.base.ids import NodeId
 from corgi.base.limits import GOSSIP_BYTES_S
-from corgi.gossip.probes import ANSWER_S, DOUBT_MAX, FAIL_S, Probes, Step
-from corgi.gossip.rumours import PACKET_BYTES, RUMOUR_BYTES, Rumours
-from corgi.gossip.suspicions import Suspicions, timeout_s
-from corgi.sim.world import World
+from corgi.core.gossip.probes import ANSWER_S, DOUBT_MAX, FAIL_S, Probes, Step
+from corgi.core.gossip.rumours import PACKET_BYTES, RUMOUR_BYTES, Rumours
+from corgi.core.gossip.suspicions import Suspicions, timeout_s
+from corgi.lab.sim.world import World
 
 ME = NodeId(1)
 OTHERS = [NodeId(node) for node in range(2, 12)]

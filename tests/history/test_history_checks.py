@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
-from corgi.history import registers
-from corgi.history.checks import CHECKS
-from corgi.history.model import (
+from corgi.lab.history import registers
+from corgi.lab.history.checks import CHECKS
+from corgi.lab.history.model import (
     AT_MOST_ONCE,
     EXACTLY_ONCE,
     FAILED,
@@ -27,7 +27,7 @@ from corgi.history.model import (
     Send,
     Transaction,
 )
-from corgi.history.verdicts import check_and_count
+from corgi.lab.history.verdicts import check_and_count
 
 P = Partition("t", 0)
 OUT = Partition("out", 0)

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.history.lines import KINDS, AnyLine, FaultLine, HistoryLine, SendLine, encode_line
-from corgi.history.loading import read_history
-from corgi.history.model import Partition
-from corgi.history.pauses import fault_pauses, least_rate, partition_pauses
-from corgi.history.verdicts import verify
+from corgi.lab.history.lines import KINDS, AnyLine, FaultLine, HistoryLine, SendLine, encode_line
+from corgi.lab.history.loading import read_history
+from corgi.lab.history.model import Partition
+from corgi.lab.history.pauses import fault_pauses, least_rate, partition_pauses
+from corgi.lab.history.verdicts import verify
 
 HEAD = b'{"type":"history","version":1}\n'
 DOCUMENT = (Path(__file__).resolve().parents[2] / "docs/internals/histories.md").read_text(encoding="utf-8")

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.history.model import FAILED, NEVER, OK, OPEN, REFUSED, UNKNOWN, Call, State
-from corgi.history.registers import verify_register, verify_registers
+from corgi.lab.history.model import FAILED, NEVER, OK, OPEN, REFUSED, UNKNOWN, Call, State
+from corgi.lab.history.registers import verify_register, verify_registers
 
 
 def explained(calls: list[Call]) -> bool:
@@ -89,7 +89,7 @@ def test_many_unknown_outcomes_are_decided_or_reported_undecided() -> None:
 
 def test_search_gives_up_at_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its configurations are never too many at a time, but it would look at them again and again."""
-    monkeypatch.setattr("corgi.history.registers.STEPS_MAX", 100_000)
+    monkeypatch.setattr("corgi.lab.history.registers.STEPS_MAX", 100_000)
     doubts = [Call("p", "r", "write", None, n % 8, UNKNOWN, 0, 1) for n in range(24)]
     reads = [Call("q", "r", "read", n % 8, None, OK, 2 + n, 2.5 + n) for n in range(24)]
     assert verify_register([*doubts, *reads]).undecided

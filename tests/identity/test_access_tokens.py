@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from joserfc import jwk
 
-from corgi.auth.providers import Provider
-from corgi.auth.sasl import TOKEN_BYTES_MAX, bearer_token_in
+from corgi.base.auth.providers import Provider
+from corgi.base.auth.sasl import TOKEN_BYTES_MAX, bearer_token_in
 from corgi.base.errors import CorgiError
-from corgi.runtime.identity import access_tokens
+from corgi.server.runtime.identity import access_tokens
 from identity_provider import rsa_key, signed
 
 ISSUER = "https://login.example.com"

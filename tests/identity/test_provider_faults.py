@@ -19,17 +19,17 @@ from device_provider import CLIENT, DeviceProvider
 from sign_in_provider import PUBLIC_CLIENT, SignInProvider
 
 import corgi
-from corgi.auth.access import Kind, Operation, Rule
-from corgi.auth.policy import record_of
-from corgi.auth.providers import Provider
+from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.policy import record_of
+from corgi.base.auth.providers import Provider
 from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
 from corgi.cli import device_flow
 from corgi.client.admin.users import _change
 from corgi.client.transport import http_deadline
 from corgi.gateway.options import SignInOptions
-from corgi.runtime.identity.key_sets import _download
 from corgi.server.ports import reserve_free
+from corgi.server.runtime.identity.key_sets import _download
 from gateway.gateway_support import gateway_for, http_client
 from identity_provider import PASSWORD, SECRET, IdentityProvider, node_for, rsa_key
 from waiting import PATIENCE_S, eventually

@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 import pytest
 
 from corgi import ClientCredentials
-from corgi.auth.providers import Provider
+from corgi.base.auth.providers import Provider
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.client.transport.oauth import DISCOVERY_PATH
-from corgi.runtime.identity import key_cache, verifier
-from corgi.runtime.identity.key_sets import fetch_keys, load_keys
 from corgi.server.config import check, load
+from corgi.server.runtime.identity import key_cache, verifier
+from corgi.server.runtime.identity.key_sets import fetch_keys, load_keys
 from identity_provider import AUDIENCE, SECRET, IdentityProvider, rsa_key, signed
 from waiting import eventually
 

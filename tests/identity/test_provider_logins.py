@@ -15,8 +15,8 @@ import pytest
 from oauth_clients import librdkafka_producer
 
 import corgi
-from corgi.auth.access import Kind, Operation, Rule
-from corgi.auth.policy import record_of
+from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.policy import record_of
 from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import GROUP_LABEL, dead_topic

@@ -12,7 +12,7 @@ import pytest
 from websockets.asyncio.client import connect as connect_socket
 
 import corgi
-from corgi.chaos.node_process import CHANGED, SUFFIX, FaultSettings
+from corgi.lab.chaos.node_process import CHANGED, SUFFIX, FaultSettings
 from gateway.gateway_support import events_of, gateway_for
 from identity_provider import PASSWORD, IdentityProvider, node_for
 
@@ -30,7 +30,7 @@ def provider():
 
 @pytest.fixture
 def cluster(tmp_path, provider):
-    with node_for(provider, tmp_path, program=("corgi.chaos.node_process",)) as running:
+    with node_for(provider, tmp_path, program=("corgi.lab.chaos.node_process",)) as running:
         yield running
 
 

@@ -11,12 +11,12 @@ from uuid import UUID
 from kafka_world import KafkaClient, KafkaNode, fields_of, nested, request
 from sasl_world import user
 
-from corgi.auth.access import Access, Kind, Operation, Rule
-from corgi.auth.security import Security
+from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.security import Security
 from corgi.base.records import encode_batch
 from corgi.broker.access.authority import Principal
-from corgi.kafka.codec import Body, read_body, write_body
-from corgi.kafka.primitives import Reader
+from corgi.broker.kafka.codec import Body, read_body, write_body
+from corgi.broker.kafka.primitives import Reader
 from one_node import START_MS
 
 TOPIC, GROUP, CLUSTER, TRANSACTION = 29, 30, 31, 53

@@ -11,14 +11,14 @@ from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
 from tests.kafka.kafka_python_codec import REQUEST, RESPONSE, there_and_back
 
-from corgi.auth.credentials import Derivation
-from corgi.auth.security import OPEN
+from corgi.base.auth.credentials import Derivation
+from corgi.base.auth.security import OPEN
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.kafka.context import KafkaContext, KafkaOptions
-from corgi.kafka.session import KafkaSession
-from corgi.kafka.table import APIS
+from corgi.broker.kafka.context import KafkaContext, KafkaOptions
+from corgi.broker.kafka.session import KafkaSession
+from corgi.broker.kafka.table import APIS
 from one_node import OneNode
 
 LISTENER = "default"

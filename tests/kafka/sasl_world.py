@@ -7,9 +7,16 @@ from typing import Any
 
 from aiokafka.conn import ScramAuthenticator
 
-from corgi.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, SCRAM_SHA_512, Credential, Derivation, credential_of
-from corgi.auth.sasl import Exchange, Outcome
-from corgi.auth.security import User
+from corgi.base.auth.credentials import (
+    ITERATIONS_MIN,
+    SCRAM_SHA_256,
+    SCRAM_SHA_512,
+    Credential,
+    Derivation,
+    credential_of,
+)
+from corgi.base.auth.sasl import Exchange, Outcome
+from corgi.base.auth.security import User
 
 PASSWORD = "pencil, = and ünicode"
 

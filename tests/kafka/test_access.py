@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.auth.access import ANY_NAME, ANYBODY, Access, Kind, Operation, Rule
-from corgi.kafka.acls import ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED, Filter, entry_of
+from corgi.base.auth.access import ANY_NAME, ANYBODY, Access, Kind, Operation, Rule
+from corgi.broker.kafka.acls import ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED, Filter, entry_of
 
 TOPIC, GROUP, CLUSTER = Kind.TOPIC, Kind.GROUP, Kind.CLUSTER
 READ, WRITE, DESCRIBE, ALL = Operation.READ, Operation.WRITE, Operation.DESCRIBE, Operation.ALL

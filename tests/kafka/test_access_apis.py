@@ -27,12 +27,12 @@ from access_world import (
 from kafka_world import KafkaNode, decoded
 from sasl_world import user
 
-from corgi.auth.access import CLUSTER_NAME, Access, Kind, Operation, Rule
-from corgi.auth.security import Security
+from corgi.base.auth.access import CLUSTER_NAME, Access, Kind, Operation, Rule
+from corgi.base.auth.security import Security
 from corgi.base.records import restamped
-from corgi.kafka import transactional
-from corgi.kafka.acls import REFUSALS
-from corgi.kafka.apis import (
+from corgi.broker.kafka import transactional
+from corgi.broker.kafka.acls import REFUSALS
+from corgi.broker.kafka.apis import (
     add_offsets_to_txn,
     add_partitions_to_txn,
     alter_client_quotas,
@@ -82,8 +82,8 @@ from corgi.kafka.apis import (
     sync_group,
     txn_offset_commit,
 )
-from corgi.kafka.codec import Body, write_body
-from corgi.kafka.table import APIS
+from corgi.broker.kafka.codec import Body, write_body
+from corgi.broker.kafka.table import APIS
 
 pytestmark = pytest.mark.long
 

@@ -22,9 +22,9 @@ from access_world import (
 )
 from kafka_world import KafkaClient, KafkaNode, fields_of, nested, request
 
-from corgi.auth.access import CLUSTER_NAME, Kind, Operation, Rule
+from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation, Rule
 from corgi.base.records import restamped
-from corgi.kafka.apis import (
+from corgi.broker.kafka.apis import (
     add_partitions_to_txn,
     create_topics,
     delete_topics,
@@ -36,8 +36,8 @@ from corgi.kafka.apis import (
     offset_delete,
     offset_fetch,
 )
-from corgi.kafka.codec import NO_UUID
-from corgi.kafka.transactional import TopicPartitions
+from corgi.broker.kafka.codec import NO_UUID
+from corgi.broker.kafka.transactional import TopicPartitions
 
 pytestmark = pytest.mark.long
 

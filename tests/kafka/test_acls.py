@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.kafka.acls import ALLOW, ANY, LITERAL, MATCH, PREFIXED, Entry, Filter
+from corgi.broker.kafka.acls import ALLOW, ANY, LITERAL, MATCH, PREFIXED, Entry, Filter
 
 TOPIC, READ = 2, 3
 RULES = [("orders", LITERAL), ("or", PREFIXED), ("orders-old", PREFIXED), ("*", LITERAL), ("other", LITERAL)]

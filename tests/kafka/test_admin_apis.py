@@ -11,7 +11,7 @@ from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, requ
 
 from corgi.base import errors, levels
 from corgi.base.records import encode_batch
-from corgi.kafka.topic_config import Source
+from corgi.broker.kafka.topic_config import Source
 from one_node import START_MS
 
 pytestmark = pytest.mark.long

@@ -10,10 +10,10 @@ import pytest
 from aiokafka.conn import ScramAuthenticator
 
 import corgi
-from corgi.kafka.apis import alter_client_quotas as alter
-from corgi.kafka.apis import describe_client_quotas as describe
-from corgi.kafka.codec import Reader, read_body, write_body
-from corgi.kafka.errors import Code
+from corgi.broker.kafka.apis import alter_client_quotas as alter
+from corgi.broker.kafka.apis import describe_client_quotas as describe
+from corgi.broker.kafka.codec import Reader, read_body, write_body
+from corgi.broker.kafka.errors import Code
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 

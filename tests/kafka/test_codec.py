@@ -19,10 +19,10 @@ from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
 
 from corgi.base.errors import CorgiError
-from corgi.kafka import primitives
-from corgi.kafka.codec import Body, Fixed, Int32, NullSince, Since, Tag, Uuid, read_body, write_body
-from corgi.kafka.primitives import Reader, put_uvarint
-from corgi.kafka.table import APIS
+from corgi.broker.kafka import primitives
+from corgi.broker.kafka.codec import Body, Fixed, Int32, NullSince, Since, Tag, Uuid, read_body, write_body
+from corgi.broker.kafka.primitives import Reader, put_uvarint
+from corgi.broker.kafka.table import APIS
 from effort import CAMPAIGN, cases
 
 pytestmark = pytest.mark.long

@@ -8,7 +8,7 @@ import pytest
 from access_world import put
 from kafka_world import KafkaClient, KafkaNode
 
-from corgi.kafka.apis import (
+from corgi.broker.kafka.apis import (
     consumer_group_describe,
     consumer_group_heartbeat,
     list_groups,
@@ -16,7 +16,7 @@ from corgi.kafka.apis import (
     offset_fetch,
     txn_offset_commit,
 )
-from corgi.kafka.errors import Code
+from corgi.broker.kafka.errors import Code
 
 PARTITIONS = 3
 Request = consumer_group_heartbeat.Request

@@ -9,9 +9,9 @@ from kafka_world import KafkaClient, KafkaNode
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.records import encode_batch
-from corgi.kafka import continuations
-from corgi.kafka.errors import Code
-from corgi.state.commands import encode_feature_level
+from corgi.broker.kafka import continuations
+from corgi.broker.kafka.errors import Code
+from corgi.core.state.commands import encode_feature_level
 from one_node import START_MS
 
 RETRY = Code.NOT_ENOUGH_REPLICAS

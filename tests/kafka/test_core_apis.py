@@ -15,9 +15,9 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, HEADER, parse_header
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch, sign
-from corgi.kafka.apis import find_coordinator
-from corgi.kafka.context import LISTED_DEAD_S
-from corgi.kafka.table import APIS
+from corgi.broker.kafka.apis import find_coordinator
+from corgi.broker.kafka.context import LISTED_DEAD_S
+from corgi.broker.kafka.table import APIS
 from one_node import START_MS
 
 PRODUCE, FETCH, LIST_OFFSETS, METADATA, API_VERSIONS, INIT_PRODUCER_ID = 0, 1, 2, 3, 18, 22

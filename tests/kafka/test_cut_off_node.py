@@ -7,7 +7,7 @@ import pytest
 from steady_clients import CLIENTS, IN_PYTHON, Steady, leader_of
 
 from corgi import connect_sync
-from corgi.chaos.cluster import ChaosCluster
+from corgi.lab.chaos.cluster import ChaosCluster
 from process_cluster import patient_options
 
 pytestmark = [pytest.mark.long, pytest.mark.extended]

@@ -18,9 +18,9 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
 from corgi.base.records import read_batch
-from corgi.kafka.topic_config import Source, TopicKeys
-from corgi.kafka.topic_keys import KAFKA_KEYS
-from corgi.state.topics import TopicRecord, encode_topic_record
+from corgi.broker.kafka.topic_config import Source, TopicKeys
+from corgi.broker.kafka.topic_keys import KAFKA_KEYS
+from corgi.core.state.topics import TopicRecord, encode_topic_record
 from corgi.wire.messages import AlterTopic
 from corgi.wire.node_messages import ConfigureCluster
 from process_cluster import ProcessCluster

@@ -11,7 +11,7 @@ import pytest
 from foreign import each, run
 from group_support import PARTITIONS
 
-from corgi.kafka.errors import Code
+from corgi.broker.kafka.errors import Code
 from process_cluster import ProcessCluster
 
 pytestmark = pytest.mark.long

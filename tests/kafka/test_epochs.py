@@ -10,8 +10,8 @@ from kafka_world import KafkaClient, KafkaNode, request
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import Ballot
-from corgi.kafka.table import APIS
-from corgi.state.commands import encode_epoch
+from corgi.broker.kafka.table import APIS
+from corgi.core.state.commands import encode_epoch
 
 KEY = 23
 VERSIONS = range(APIS[KEY].versions[0], APIS[KEY].versions[1] + 1)

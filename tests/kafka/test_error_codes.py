@@ -11,8 +11,8 @@ from collections.abc import Callable
 import pytest
 
 from corgi.base.errors import BY_CODE
-from corgi.kafka import errors
-from corgi.kafka.errors import Code
+from corgi.broker.kafka import errors
+from corgi.broker.kafka.errors import Code
 
 MOVED = {Code.NOT_LEADER_OR_FOLLOWER, Code.UNKNOWN_TOPIC_OR_PARTITION, Code.KAFKA_STORAGE_ERROR}
 COORDINATOR = {Code.COORDINATOR_NOT_AVAILABLE, Code.NOT_COORDINATOR}

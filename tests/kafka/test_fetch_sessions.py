@@ -9,10 +9,10 @@ from fetch_world import FETCH, Consumer, Position, fetch_request, partitions_of
 from kafka_world import KafkaNode, decoded, encoded
 
 from corgi.base.errors import CorgiError
-from corgi.kafka import fetch_codec, fetch_sessions
-from corgi.kafka.apis import fetch
-from corgi.kafka.errors import Code
-from corgi.kafka.primitives import Reader
+from corgi.broker.kafka import fetch_codec, fetch_sessions
+from corgi.broker.kafka.apis import fetch
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.primitives import Reader
 from corgi.wire.messages import DeleteTopic
 
 START = Position(0)

@@ -14,11 +14,11 @@ from kafka_world import KafkaNode
 from sasl_world import user
 from transactional_producer import Producer
 
-from corgi.auth.access import Access, Kind, Operation, Rule
-from corgi.auth.security import Security
+from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.security import Security
 from corgi.base.command import CommandKind
 from corgi.base.ids import Ballot
-from corgi.state.commands import encode_epoch, encode_log_start
+from corgi.core.state.commands import encode_epoch, encode_log_start
 from corgi.wire.messages import DeleteTopic
 
 TOPICS = ("a", "b", "c")

@@ -8,22 +8,22 @@ import pytest
 from access_world import MINE, a_world, come, put
 from kafka_world import KafkaClient, KafkaNode
 
-from corgi.auth.access import Kind, Operation, Rule
+from corgi.base.auth.access import Kind, Operation, Rule
 from corgi.base.levels import Level
 from corgi.broker.consumers import coordinator, topic_patterns
 from corgi.broker.consumers.records import encode_record, settings_key
-from corgi.broker.service.group_settings import SETTINGS
-from corgi.kafka.apis import (
+from corgi.broker.kafka.apis import (
     consumer_group_describe,
     describe_configs,
     list_groups,
     share_group_describe,
     share_group_heartbeat,
 )
-from corgi.kafka.apis import consumer_group_heartbeat as heartbeat
-from corgi.kafka.apis import incremental_alter_configs as alter
-from corgi.kafka.errors import Code
-from corgi.state.coordinators import kept_in
+from corgi.broker.kafka.apis import consumer_group_heartbeat as heartbeat
+from corgi.broker.kafka.apis import incremental_alter_configs as alter
+from corgi.broker.kafka.errors import Code
+from corgi.broker.service.group_settings import SETTINGS
+from corgi.core.state.coordinators import kept_in
 from corgi.wire.messages import DeleteTopic
 
 GROUP = 32

@@ -13,7 +13,7 @@ from corgi.base import levels
 from corgi.base.filters import FILTER_LABEL
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.consumers.protocol import encode_assignment, encode_subscription
-from corgi.kafka.apis import (
+from corgi.broker.kafka.apis import (
     consumer_group_describe,
     consumer_group_heartbeat,
     delete_groups,
@@ -28,7 +28,7 @@ from corgi.kafka.apis import (
     share_group_heartbeat,
     sync_group,
 )
-from corgi.kafka.errors import Code
+from corgi.broker.kafka.errors import Code
 from corgi.wire import group_messages as g
 from corgi.wire.filter_messages import SetFilter
 

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 from kafka_world import KafkaNode
 
-from corgi.kafka.session import KafkaSession
-from corgi.kafka.table import APIS
-from corgi.sim.injected import admit_injected
+from corgi.broker.kafka.session import KafkaSession
+from corgi.broker.kafka.table import APIS
+from corgi.lab.sim.injected import admit_injected
 from injection import raise_injected, set_aside
 
 API_VERSIONS = 18

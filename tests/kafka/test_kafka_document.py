@@ -8,10 +8,10 @@ from pathlib import Path
 
 from tools.manual.references import kafka_topic_keys
 
+from corgi.broker.kafka.table import APIS
+from corgi.broker.kafka.topic_config import TopicKeys
+from corgi.broker.kafka.topic_keys import APPLIED
 from corgi.broker.service.group_settings import SETTINGS
-from corgi.kafka.table import APIS
-from corgi.kafka.topic_config import TopicKeys
-from corgi.kafka.topic_keys import APPLIED
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 TEXT = (DOCS / "reference/kafka.md").read_text(encoding="utf-8")

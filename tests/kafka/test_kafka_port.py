@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 import corgi
-from corgi.kafka.context import REQUEST_BYTES_MAX
-from corgi.kafka.receiver import EAGER_BYTES, MODEST_BYTES
-from corgi.runtime import kafka, listening
+from corgi.broker.kafka.context import REQUEST_BYTES_MAX
+from corgi.broker.kafka.receiver import EAGER_BYTES, MODEST_BYTES
+from corgi.server.runtime import kafka, listening
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually
 

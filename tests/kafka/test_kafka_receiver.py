@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.kafka.receiver import EAGER_BYTES, KafkaReceiver
+from corgi.broker.kafka.receiver import EAGER_BYTES, KafkaReceiver
 from corgi.wire.receiver import Scratch
 
 LIMIT = 1 << 20

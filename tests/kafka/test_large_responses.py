@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from kafka_world import KafkaClient, KafkaNode
 
+from corgi.broker.kafka.apis import api_versions, describe_configs, describe_log_dirs, list_offsets, metadata
+from corgi.broker.kafka.codec import Body, write_body
+from corgi.broker.kafka.response_cache import ResponseCache
 from corgi.broker.service import steps
-from corgi.kafka.apis import api_versions, describe_configs, describe_log_dirs, list_offsets, metadata
-from corgi.kafka.codec import Body, write_body
-from corgi.kafka.response_cache import ResponseCache
 from corgi.wire import messages as m
 
 TOPICS = [f"topic-{number}" for number in range(40)]

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from kafka_world import KafkaClient, KafkaNode, request
 from sasl_world import PASSWORD, scram_client, user
 
-from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation
-from corgi.auth.security import Security
-from corgi.kafka.errors import Code
-from corgi.kafka.login import FAILURE_DELAY_S, GOODBYE_S, REQUESTS_MAX
+from corgi.base.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation
+from corgi.base.auth.security import Security
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.login import FAILURE_DELAY_S, GOODBYE_S, REQUESTS_MAX
 from effort import cases
 
 API_VERSIONS, HANDSHAKE, AUTHENTICATE, METADATA = 18, 17, 36, 3

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator
 import pytest
 from sasl_world import PASSWORD, user
 
-from corgi.auth.credentials import MECHANISMS, PLAIN, Derivation
-from corgi.auth.security import Security
-from corgi.kafka.login import REQUEST_BYTES_MAX
-from corgi.runtime import kafka, listening, password_worker
-from corgi.runtime.password_worker import PasswordWorker
+from corgi.base.auth.credentials import MECHANISMS, PLAIN, Derivation
+from corgi.base.auth.security import Security
+from corgi.broker.kafka.login import REQUEST_BYTES_MAX
+from corgi.server.runtime import kafka, listening, password_worker
+from corgi.server.runtime.password_worker import PasswordWorker
 from corgi.testing import embedded
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S

@@ -5,7 +5,7 @@ from access_world import put
 from kafka_world import KafkaNode
 
 from corgi.base.quoting import QUOTED_CHARACTERS_MAX
-from corgi.kafka.apis import incremental_alter_configs as alter
+from corgi.broker.kafka.apis import incremental_alter_configs as alter
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 APPEND = 2

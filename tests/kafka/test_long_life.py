@@ -10,10 +10,10 @@ from offset_client import ADD_OFFSETS, INIT, MINUTE, OffsetClient, Transactional
 
 import corgi
 from corgi.base.limits import KIB
-from corgi.kafka.context import KafkaContext, KafkaOptions
-from corgi.kafka.errors import Code
-from corgi.kafka.table import APIS
-from corgi.state.snapshot import Capture
+from corgi.broker.kafka.context import KafkaContext, KafkaOptions
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.table import APIS
+from corgi.core.state.snapshot import Capture
 from model.census import Census
 
 pytestmark = [
@@ -37,19 +37,19 @@ def small_history(*_):
 
 # A hundred rounds stand for a great many, so the limits and the tables that keep their newest entries are small too.
 SHRUNK = {
-    "state.producer_names.NAMES_MAX": 50,
-    "state.topics.DELETED_NAMES_MAX": 10,
-    "state.catalog.JOURNAL_MAX": 20,
-    "state.transaction_records.IDS_KEPT": 10,
-    "state.transaction_records.IDS_MAX": 20,
-    "state.index.BLOCK_BATCHES": 16,
-    "state.blocks.BLOCK_BATCHES": 16,
+    "core.state.producer_names.NAMES_MAX": 50,
+    "core.state.topics.DELETED_NAMES_MAX": 10,
+    "core.state.catalog.JOURNAL_MAX": 20,
+    "core.state.transaction_records.IDS_KEPT": 10,
+    "core.state.transaction_records.IDS_MAX": 20,
+    "core.state.index.BLOCK_BATCHES": 16,
+    "core.state.blocks.BLOCK_BATCHES": 16,
     "broker.topics.retention.system_bytes": small_history,
-    "sim.checks.log_starts.system_bytes": small_history,
+    "lab.sim.checks.log_starts.system_bytes": small_history,
     "broker.service.expiring_cache.ENTRIES_MAX": 10,
 }
 TIMELINE = {"Timeline._slots", "Timeline._times", "LOG_TIME"}  # at most 1,024 marks, which cannot be shrunk
-SHRUNK_WITH_EXPIRY = {"broker.consumers.coordinator.GROUPS_MAX": 30, "state.cursors.CURSORS_MAX": 30}
+SHRUNK_WITH_EXPIRY = {"broker.consumers.coordinator.GROUPS_MAX": 30, "core.state.cursors.CURSORS_MAX": 30}
 
 
 class Life:

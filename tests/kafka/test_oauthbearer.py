@@ -7,11 +7,11 @@ from foreign import each, run
 from kafka_world import KafkaNode, fields_of, request
 
 from corgi import connect_sync
-from corgi.auth.providers import OutsideIdentity, Provider
-from corgi.auth.security import Security
+from corgi.base.auth.providers import OutsideIdentity, Provider
+from corgi.base.auth.security import Security
 from corgi.base.errors import CorgiError
+from corgi.broker.kafka.errors import Code
 from corgi.broker.service.futures import Future
-from corgi.kafka.errors import Code
 from identity_provider import PASSWORD, SECRET, IdentityProvider, node_for
 
 HANDSHAKE, AUTHENTICATE = 17, 36

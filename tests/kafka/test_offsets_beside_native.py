@@ -9,8 +9,8 @@ from transactional_producer import node_at
 from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers.lags import lags
-from corgi.kafka.apis import txn_offset_commit
-from corgi.state import transaction_rules
+from corgi.broker.kafka.apis import txn_offset_commit
+from corgi.core.state import transaction_rules
 from corgi.wire.group_messages import Cursors, DeleteGroup, DescribeGroup, GroupHeartbeat, ResetGroup
 
 OK = "NONE"

@@ -6,18 +6,18 @@ import msgspec
 import pytest
 from kafka_world import KafkaNode
 
-from corgi.auth import roles
-from corgi.auth.access import Access, Kind, Operation, Rule
-from corgi.auth.credentials import new_credentials
-from corgi.auth.policy import Policy, record_of
-from corgi.auth.providers import OutsideIdentity, Provider, lockout_of
-from corgi.auth.security import Security
+from corgi.base.auth import roles
+from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.credentials import new_credentials
+from corgi.base.auth.policy import Policy, record_of
+from corgi.base.auth.providers import OutsideIdentity, Provider, lockout_of
+from corgi.base.auth.security import Security
 from corgi.base.directory import Directory, Owner, UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import dead_topic
 from corgi.broker.access.authority import Principal
-from corgi.state.fingerprint import _plain
-from corgi.state.schedules import Schedule
+from corgi.core.state.fingerprint import _plain
+from corgi.core.state.schedules import Schedule
 
 PROVIDER = Provider(name="corp", issuer="https://login.example.com", audiences=("corgi",))
 SECURITY = Security(native="required", providers=[PROVIDER])

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from kafka_world import KafkaNode
 
-from corgi.auth import roles
-from corgi.auth.access import Kind, Operation, Rule
-from corgi.auth.policy import record_of
-from corgi.auth.providers import OutsideIdentity, Provider
-from corgi.auth.security import Security
-from corgi.auth.tokens import generated_name_prefix
+from corgi.base.auth import roles
+from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.policy import record_of
+from corgi.base.auth.providers import OutsideIdentity, Provider
+from corgi.base.auth.security import Security
+from corgi.base.auth.tokens import generated_name_prefix
 from corgi.base.directory import Directory, UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import retry_topic

@@ -8,7 +8,7 @@ import pytest
 from steady_clients import IN_PYTHON, Steady
 
 from corgi import connect_sync
-from corgi.chaos.cluster import ChaosCluster
+from corgi.lab.chaos.cluster import ChaosCluster
 from process_cluster import patient_options
 from waiting import eventually_sync
 

@@ -12,11 +12,11 @@ from kafka_world import LISTENER, KafkaClient
 
 import corgi
 from corgi.base.ids import NodeId
-from corgi.kafka.context import CUT_OFF_S, TURN_S, KafkaContext, KafkaOptions
-from corgi.kafka.errors import Code
-from corgi.kafka.read_replicas import LAG_MAX_S, REDIRECT_APART_S, ROUTE_VALID_S
-from corgi.kafka.table import APIS
-from corgi.sim.limping import Limp
+from corgi.broker.kafka.context import CUT_OFF_S, TURN_S, KafkaContext, KafkaOptions
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.read_replicas import LAG_MAX_S, REDIRECT_APART_S, ROUTE_VALID_S
+from corgi.broker.kafka.table import APIS
+from corgi.lab.sim.limping import Limp
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3, groups=1)]
 

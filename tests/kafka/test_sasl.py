@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sasl_world import PASSWORD, SaslRuntime, credential, put, scram_client, user
 
-from corgi.auth.credentials import (
+from corgi.base.auth.credentials import (
     ITERATIONS_MAX,
     ITERATIONS_MIN,
     MECHANISMS,
@@ -23,9 +23,9 @@ from corgi.auth.credentials import (
     credential_of,
     parse_credential,
 )
-from corgi.auth.policy import Policy
-from corgi.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Authenticated, Challenge, Plain, Refused, Scram, begin
-from corgi.auth.security import Security, User
+from corgi.base.auth.policy import Policy
+from corgi.base.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Authenticated, Challenge, Plain, Refused, Scram, begin
+from corgi.base.auth.security import Security, User
 from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
 from effort import cases

@@ -14,9 +14,9 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.records import encode_batch
-from corgi.kafka.apis import produce
-from corgi.kafka.primitives import Reader, put_count, put_text
-from corgi.state.commands import encode_feature_level
+from corgi.broker.kafka.apis import produce
+from corgi.broker.kafka.primitives import Reader, put_count, put_text
+from corgi.core.state.commands import encode_feature_level
 from one_node import START_MS
 
 BATCH = encode_batch([(b"k", b"v" * 200, (), START_MS)])

@@ -14,11 +14,11 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import ClassicCommits
-from corgi.kafka.apis import describe_transactions, offset_fetch
-from corgi.kafka.codec import read_body
-from corgi.kafka.errors import Code
-from corgi.kafka.primitives import Reader
-from corgi.state.commands import Owner, encode_owner
+from corgi.broker.kafka.apis import describe_transactions, offset_fetch
+from corgi.broker.kafka.codec import read_body
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.primitives import Reader
+from corgi.core.state.commands import Owner, encode_owner
 from corgi.wire.node_messages import ConfigureCluster
 from one_node import START_MS
 

@@ -10,9 +10,9 @@ from transactional_producer import END, Producer, node_at
 
 from corgi.base import levels
 from corgi.base.records import encode_batch, restamped
-from corgi.kafka.errors import Code
-from corgi.state.producer_names import EPOCHS_PER_NAME
-from corgi.state.transaction_rules import EPOCH_MAX
+from corgi.broker.kafka.errors import Code
+from corgi.core.state.producer_names import EPOCHS_PER_NAME
+from corgi.core.state.transaction_rules import EPOCH_MAX
 from one_node import START_MS
 
 API_VERSIONS = 18

@@ -16,8 +16,8 @@ import aiokafka
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
 
-from corgi.history.model import FAILED, NEVER, OK, UNKNOWN, History, Partition, Read, Transaction
-from corgi.history.verdicts import verify
+from corgi.lab.history.model import FAILED, NEVER, OK, UNKNOWN, History, Partition, Read, Transaction
+from corgi.lab.history.verdicts import verify
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
 

@@ -28,7 +28,7 @@ from confluent_kafka.admin import (
 from foreign import each, ending, run
 from sasl_world import PASSWORD, credential
 
-from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
+from corgi.base.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S
 

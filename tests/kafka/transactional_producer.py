@@ -10,7 +10,7 @@ from kafka_world import KafkaNode, fields_of, nested, request
 from corgi.base.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch, restamped
-from corgi.state.commands import encode_feature_level
+from corgi.core.state.commands import encode_feature_level
 from corgi.wire.messages import Produce
 from one_node import START_MS
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.log.record import DATA_FROM, LogIdentity, encode_segment_header
-from corgi.log.recovery import Scan
-from corgi.log.writer import Journal, LogEnd, WriteBatch
+from corgi.core.log.record import DATA_FROM, LogIdentity, encode_segment_header
+from corgi.core.log.recovery import Scan
+from corgi.core.log.writer import Journal, LogEnd, WriteBatch
 
 IDENTITY = LogIdentity(b"c" * 16, NodeId(3))
 SEGMENT_BYTES = 16 * 1024

@@ -11,8 +11,8 @@ from log_world import IDENTITY, SEGMENT_BYTES, Log, accept, state
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, TopicId
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, SnapshotName, SpoolName
-from corgi.log import snapshot, spool
-from corgi.log.record import (
+from corgi.core.log import snapshot, spool
+from corgi.core.log.record import (
     BATCH_HEADER_BYTES,
     BATCH_MAGIC,
     DATA_FROM,
@@ -21,7 +21,7 @@ from corgi.log.record import (
     Damage,
     check_in_place,
 )
-from corgi.log.scrub import scrub_segment
+from corgi.core.log.scrub import scrub_segment
 
 HEADER = snapshot.encode_header(GroupId(3), Slot(9), Ballot(5))
 CLUSTER = b"c" * 16

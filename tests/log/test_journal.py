@@ -7,7 +7,7 @@ from corgi.base.errors import InvariantError
 from corgi.base.ids import GroupId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.log.record import (
+from corgi.core.log.record import (
     BATCH_HEADER_BYTES,
     DATA_FROM,
     FLAG_SEALS,
@@ -15,7 +15,7 @@ from corgi.log.record import (
     decode_batch_header,
     segment_seed,
 )
-from corgi.log.writer import BATCH_RECORDS_MAX, Journal, WriteBatch
+from corgi.core.log.writer import BATCH_RECORDS_MAX, Journal, WriteBatch
 
 
 def flags(log: Log, batch: WriteBatch) -> int:

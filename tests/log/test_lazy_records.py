@@ -9,8 +9,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from log_world import SEGMENT_BYTES, Fields, Log, accept, fields, state
 
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.log.record import BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, decode_batch_header, segment_seed
-from corgi.log.writer import BATCH_BYTES_MAX, LAZY_BYTES_MAX, LAZY_SYNC_S, WriteBatch
+from corgi.core.log.record import BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, decode_batch_header, segment_seed
+from corgi.core.log.writer import BATCH_BYTES_MAX, LAZY_BYTES_MAX, LAZY_SYNC_S, WriteBatch
 from effort import cases
 
 SECTOR = 512

@@ -9,8 +9,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from log_world import SEGMENT_BYTES, Fields, Log, accept, fields, state
 
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.log.record import RECORD_HEADER_BYTES
-from corgi.log.writer import WriteBatch
+from corgi.core.log.record import RECORD_HEADER_BYTES
+from corgi.core.log.writer import WriteBatch
 from effort import cases
 
 pytestmark = pytest.mark.long

@@ -9,7 +9,7 @@ from log_world import IDENTITY, accept, fields
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
 from corgi.base.ports import FaultyRecord, RecordKind
-from corgi.log.record import (
+from corgi.core.log.record import (
     DATA_FROM,
     BatchHeader,
     Damage,

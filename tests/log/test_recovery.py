@@ -9,7 +9,7 @@ from log_world import IDENTITY, SEGMENT_BYTES, Log, accept, fields, state
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
 from corgi.base.ports import FaultyRecord, Hole, LogRecord
-from corgi.log.record import (
+from corgi.core.log.record import (
     DATA_FROM,
     BatchHeader,
     LogIdentity,
@@ -17,8 +17,8 @@ from corgi.log.record import (
     encode_segment_header,
     segment_seed,
 )
-from corgi.log.recovery import Scan
-from corgi.log.writer import Journal, LogEnd, WriteBatch
+from corgi.core.log.recovery import Scan
+from corgi.core.log.writer import Journal, LogEnd, WriteBatch
 
 
 def filled(batches: int = 3, each: int = 4, size: int = 50) -> tuple[Log, list[WriteBatch]]:

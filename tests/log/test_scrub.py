@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from log_world import IDENTITY, SEGMENT_BYTES, Log, accept, state
 
 from corgi.base.ports import FaultyRecord, Hole, LogRecord
-from corgi.log.scrub import WINDOW_BYTES, scrub_segment
+from corgi.core.log.scrub import WINDOW_BYTES, scrub_segment
 from effort import cases
 
 

@@ -8,8 +8,8 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Position, Slot
 from corgi.base.levels import Level
-from corgi.log.slots import BLOCK_SLOTS, NO_CHECKSUM, SlotTable
-from corgi.log.snapshot import decode_run, encode_run, storable
+from corgi.core.log.slots import BLOCK_SLOTS, NO_CHECKSUM, SlotTable
+from corgi.core.log.snapshot import decode_run, encode_run, storable
 
 SLOTS = [Slot(slot) for slot in (1, 7, BLOCK_SLOTS, 3 * BLOCK_SLOTS + 1)]
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from corgi.base.errors import InvariantError
 from corgi.base.ids import Position, Slot
-from corgi.log.slots import SlotTable
-from corgi.log.space import Space
+from corgi.core.log.slots import SlotTable
+from corgi.core.log.space import Space
 from effort import cases
 
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import GroupId, Slot
-from corgi.log.tail import ENTRY_BYTES, TailCache
+from corgi.core.log.tail import ENTRY_BYTES, TailCache
 
 GROUP = GroupId(1)
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from log_world import Log, accept, state
 
-from corgi.log.writer import COPY_BELOW, UNHURRIED_BYTES_MAX
+from corgi.core.log.writer import COPY_BELOW, UNHURRIED_BYTES_MAX
 
 RECORDS = st.tuples(
     st.integers(0, 300) | st.sampled_from([3000, 4000, COPY_BELOW]), st.sampled_from([False] * 5 + [True])

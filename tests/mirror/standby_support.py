@@ -3,9 +3,9 @@
 from contextlib import suppress
 
 from corgi import CorgiError
+from corgi.core.state.timer_keys import public_id
 from corgi.mirror.partition import Partition
 from corgi.mirror.target import Target
-from corgi.state.timer_keys import public_id
 from waiting import PATIENCE_S, eventually
 
 NEVER = "0 0 29 2 *"

@@ -10,9 +10,9 @@ import pytest
 from mirror_fixture import MirrorFixture, committed, false_on_error
 
 import corgi
-from corgi.auth.access import Access, Kind, Operation, Rule
-from corgi.auth.credentials import new_credentials
-from corgi.auth.security import Security, User
+from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.credentials import new_credentials
+from corgi.base.auth.security import Security, User
 from corgi.base.mirrors import WITHOUT_BOOKKEEPER
 from corgi.cli.main import main
 from corgi.mirror.corgi_source import CorgiSource

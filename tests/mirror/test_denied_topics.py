@@ -9,7 +9,7 @@ import pytest
 from mirror_fixture import MirrorFixture, false_on_error
 
 import corgi
-from corgi.auth.access import Kind, Operation, Rule
+from corgi.base.auth.access import Kind, Operation, Rule
 from corgi.client.admin.users import _change, _rule_edits
 from corgi.mirror import jobs
 from corgi.mirror.kafka.connection import Login

@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.kafka.apis import api_versions, list_groups, sasl_authenticate, sasl_handshake
-from corgi.kafka.apis import offset_for_leader_epoch as epochs
-from corgi.kafka.codec import read_body, write_body
-from corgi.kafka.errors import Code
-from corgi.kafka.primitives import Reader
+from corgi.broker.kafka.apis import api_versions, list_groups, sasl_authenticate, sasl_handshake
+from corgi.broker.kafka.apis import offset_for_leader_epoch as epochs
+from corgi.broker.kafka.codec import read_body, write_body
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.primitives import Reader
 from corgi.mirror.kafka import messages as m
 from corgi.mirror.kafka.connection import Login
 from corgi.mirror.kafka.source import KafkaSource

@@ -11,11 +11,11 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.mirrors import BATCHES_MAX
 from corgi.base.records import Record, decode_batch, encode_batch, sign
+from corgi.core.state.compaction import NewestOffsets, survivors
+from corgi.core.state.mirrored import place_batches
 from corgi.mirror.batches import Run, UncopyableError, empty_batch, prepare
 from corgi.mirror.partition import REPORT_S, Partition
 from corgi.mirror.source import Bounds, Fetched, Leader, SourceTopic
-from corgi.state.compaction import NewestOffsets, survivors
-from corgi.state.mirrored import place_batches
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 

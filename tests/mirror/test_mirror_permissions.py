@@ -10,7 +10,7 @@ from mirror_fixture import MirrorFixture, false_on_error
 from standby_support import job_state_of, take
 
 import corgi
-from corgi.auth.access import Kind, Operation, Rule
+from corgi.base.auth.access import Kind, Operation, Rule
 from corgi.base.ids import TopicId
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, JobEntry, Progress
 from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport

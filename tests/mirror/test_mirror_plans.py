@@ -6,8 +6,8 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.kafka.apis.describe_acls import Resource, Rule
-from corgi.kafka.apis.describe_configs import Config
+from corgi.broker.kafka.apis.describe_acls import Resource, Rule
+from corgi.broker.kafka.apis.describe_configs import Config
 from corgi.mirror.kafka.translation import translate_acls, translate_settings
 from corgi.mirror.plan import Selection, pattern, plan_topic
 from corgi.mirror.source import Acl, Leader, Settings, SourceTopic

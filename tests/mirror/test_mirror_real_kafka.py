@@ -21,7 +21,7 @@ from mirror_fixture import Copying, false_on_error, kafka_rows, rows, transact
 from random_history import compare_after_promotion, seeds
 
 import corgi
-from corgi.kafka.apis import alter_client_quotas as quotas
+from corgi.broker.kafka.apis import alter_client_quotas as quotas
 from corgi.mirror.kafka import connection
 from corgi.mirror.kafka.connection import Connection, Login
 from corgi.mirror.kafka.messages import APIS, ClientApi, MetadataRequest, MetadataResponse
@@ -32,7 +32,7 @@ from corgi.mirror.runner import Mirror
 from corgi.mirror.target import Target
 from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker, embedded
-from corgi.tls.certificates import Authority, certificate_text, key_text, new_key
+from corgi.wire.tls.certificates import Authority, certificate_text, key_text, new_key
 from suites.requirements import CLIENTS
 from waiting import PATIENCE_S, eventually
 

@@ -247,7 +247,7 @@ async def test_schedules_are_followed_and_a_run_in_the_gap_is_repeated(world, mo
 
 
 async def test_schedule_is_replaced_at_the_limit_after_a_restart(world, monkeypatch):
-    monkeypatch.setattr("corgi.state.schedules.SCHEDULES_MAX", 1)
+    monkeypatch.setattr("corgi.core.state.schedules.SCHEDULES_MAX", 1)
     await world.source.schedules.put("old", "jobs", b"", cron=NEVER)
     await copy(world)
     await world.source.schedules.delete("old", "jobs")
@@ -380,7 +380,7 @@ async def test_timer_in_the_gap_stays_if_the_timer_that_it_replaced_is_refused(w
 
 
 async def test_timers_and_their_stand_ins_may_exceed_the_limit(world, monkeypatch):
-    monkeypatch.setattr("corgi.state.timers.TIMERS_MAX", 1)
+    monkeypatch.setattr("corgi.core.state.timers.TIMERS_MAX", 1)
     await remind(world, b"first")
     await copy(world)
     await fire_and_finish(world)

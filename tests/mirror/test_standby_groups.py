@@ -6,8 +6,8 @@ import pytest
 from corgi.base import levels, mirrors
 from corgi.base.levels import STANDBY_OWN_GROUPS
 from corgi.broker.service.standby import is_primary_group
+from corgi.core.state.mirror_state import JobCopy, MirrorState
 from corgi.mirror.plan import Selection, pattern
-from corgi.state.mirror_state import JobCopy, MirrorState
 
 
 def standby(groups: str) -> dict[str, str]:

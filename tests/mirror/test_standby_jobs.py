@@ -13,6 +13,7 @@ import corgi
 from corgi import CorgiError
 from corgi.base import job_state, levels, mirrors, topic_settings
 from corgi.broker.messages import job_reads
+from corgi.core.state.settlement_records import SettledKey
 from corgi.mirror import job_access, jobs
 from corgi.mirror.copier import Copier
 from corgi.mirror.corgi_source import CorgiSource
@@ -21,7 +22,6 @@ from corgi.mirror.opening import open_source
 from corgi.mirror.plan import Selection, pattern
 from corgi.mirror.target import Target
 from corgi.server.job_samples import job_samples
-from corgi.state.settlement_records import SettledKey
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

@@ -13,18 +13,18 @@ from mirror_fixture import FAST
 from msgspec.structs import replace
 
 import corgi
-from corgi.auth.access import Kind, Operation
-from corgi.auth.credentials import new_credentials
 from corgi.base import directory as limits
+from corgi.base.auth.access import Kind, Operation
+from corgi.base.auth.credentials import new_credentials
 from corgi.base.directory import EMPTY, Directory, Edit, Origin, Removal, RuleRecord, UserCopy, UserRecord
 from corgi.base.levels import Level
+from corgi.core.state.directory import Change, changed, merged, sections
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.kafka.connection import Login
 from corgi.mirror.kafka.source import KafkaSource
 from corgi.mirror.target import Target
 from corgi.mirror.user_directory import UserDirectory
 from corgi.mirror.users import UserCopier, follow_users, plan_users
-from corgi.state.directory import Change, changed, merged, sections
 from corgi.testing.embedded import Broker
 from corgi.wire.user_messages import ReadUsersReply
 from waiting import eventually

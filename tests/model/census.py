@@ -103,7 +103,7 @@ def _is_product(kind):
 
 
 def _is_product_module(name):
-    return name.startswith("corgi.") and not name.startswith("corgi.sim.")
+    return name.startswith("corgi.") and not name.startswith("corgi.lab.sim.")
 
 
 @cache

@@ -2,10 +2,10 @@
 
 import pytest
 
-from corgi.delivery import turns
-from corgi.sim import step_limit
-from corgi.sim.clients.offset_readers import READERS
-from corgi.sim.mutants import MUTANTS
+from corgi.core.delivery import turns
+from corgi.lab.sim import step_limit
+from corgi.lab.sim.clients.offset_readers import READERS
+from corgi.lab.sim.mutants import MUTANTS
 from model import known_failures, shrinking
 from model.reads.run import ReadRun
 from model.reads.steps import EndTransaction, Publish, PublishInTransaction, Read, Settle, Trim

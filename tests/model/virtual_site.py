@@ -12,9 +12,9 @@ import corgi
 from corgi.base.job_results import Ending
 from corgi.broker.trace.submitted_jobs import JobHistory
 from corgi.client.consume.handlers import threads
-from corgi.sim import limits
-from corgi.sim.deposing import Deposing
-from corgi.sim.step_limit import EndlessStep, limiting_steps
+from corgi.lab.sim import limits
+from corgi.lab.sim.deposing import Deposing
+from corgi.lab.sim.step_limit import EndlessStep, limiting_steps
 from model.leaks import LeakCheck
 from model.site import Site
 from model.states import Mismatch

@@ -5,8 +5,8 @@ from typing import Any
 from corgi.base.command import encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.ports import LogRecord
-from corgi.paxos.acceptor import Acceptor
-from corgi.paxos.messages import Accepted
+from corgi.core.paxos.acceptor import Acceptor
+from corgi.core.paxos.messages import Accepted
 from idle_links import IdleLinks
 
 ME, LEADER = NodeId(1), NodeId(2)

@@ -9,10 +9,10 @@ import pytest
 from corgi.base.command import Buffer, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.limits import PROMISE_CHUNK_BYTES
-from corgi.paxos.acceptor import Acceptor, Vote
-from corgi.paxos.leader import Candidate, Undecided
-from corgi.paxos.messages import Promise
-from corgi.paxos.quorum import Members
+from corgi.core.paxos.acceptor import Acceptor, Vote
+from corgi.core.paxos.leader import Candidate, Undecided
+from corgi.core.paxos.messages import Promise
+from corgi.core.paxos.quorum import Members
 from idle_links import IdleLinks
 
 ME, VOTER, OTHER = NodeId(1), NodeId(2), NodeId(3)

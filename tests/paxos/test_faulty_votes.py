@@ -10,10 +10,10 @@ import pytest
 from corgi.base.command import Buffer, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_ballot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.paxos.leader import Candidate, Undecided
-from corgi.paxos.messages import Promise
-from corgi.paxos.quorum import Members
-from corgi.paxos.replica import Replica
+from corgi.core.paxos.leader import Candidate, Undecided
+from corgi.core.paxos.messages import Promise
+from corgi.core.paxos.quorum import Members
+from corgi.core.paxos.replica import Replica
 from idle_links import IdleLinks
 
 G, S = GroupId(0), Slot(1)

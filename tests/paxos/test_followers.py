@@ -10,10 +10,10 @@ import pytest
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import HEDGE_S, RETRANSMIT_S
-from corgi.paxos.followers import Followers
-from corgi.paxos.leader import Tenure
-from corgi.paxos.messages import Accept, Commit
-from corgi.paxos.quorum import Members
+from corgi.core.paxos.followers import Followers
+from corgi.core.paxos.leader import Tenure
+from corgi.core.paxos.messages import Accept, Commit
+from corgi.core.paxos.quorum import Members
 from idle_links import IdleLinks
 
 ME, FAST, SLOW = NodeId(1), NodeId(2), NodeId(3)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState, Incarnation, same_history
-from corgi.paxos.founding import Founding
+from corgi.core.paxos.founding import Founding
 from effort import cases
 
 

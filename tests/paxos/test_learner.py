@@ -8,9 +8,9 @@ import pytest
 
 from corgi.base.command import Buffer, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
-from corgi.paxos.acceptor import Acceptor
-from corgi.paxos.learner import COMING_S, LEARN_RETRY_S, Learner
-from corgi.paxos.messages import Learn, Learned
+from corgi.core.paxos.acceptor import Acceptor
+from corgi.core.paxos.learner import COMING_S, LEARN_RETRY_S, Learner
+from corgi.core.paxos.messages import Learn, Learned
 from idle_links import IdleLinks
 
 G, ME, LEADER, OTHER = GroupId(0), NodeId(1), NodeId(2), NodeId(3)

@@ -7,7 +7,7 @@ from typing import Any
 from corgi.base.ids import NodeId
 from corgi.base.ports import RecordKind
 from corgi.base.records import encode_batch
-from corgi.paxos.messages import Prepare, Promise
+from corgi.core.paxos.messages import Prepare, Promise
 from memory_cluster import Cluster, records_of
 
 LEADER, LOST, CALM, FAR, PAUSED = (NodeId(number) for number in (1, 2, 3, 4, 5))

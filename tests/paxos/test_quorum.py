@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.paxos.quorum import Members
+from corgi.core.paxos.quorum import Members
 
 A, B, C = map(NodeId, (1, 2, 3))
 

@@ -12,12 +12,12 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_ballot
 from corgi.base.incarnation import EARLIER_RELEASE, UPGRADED, FoundingState, Incarnation
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.paxos.acceptor import UNREADABLE
-from corgi.paxos.founding import Founding
-from corgi.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives, Learned, Prepare, Promise, Refuse
-from corgi.paxos.proposer import CHANGE_TIMEOUT_S, HANDOVER_TIMEOUT_S, PREPARE_RETRY_S, RENEWAL_S
-from corgi.paxos.quorum import Members
-from corgi.paxos.replica import Replica
+from corgi.core.paxos.acceptor import UNREADABLE
+from corgi.core.paxos.founding import Founding
+from corgi.core.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives, Learned, Prepare, Promise, Refuse
+from corgi.core.paxos.proposer import CHANGE_TIMEOUT_S, HANDOVER_TIMEOUT_S, PREPARE_RETRY_S, RENEWAL_S
+from corgi.core.paxos.quorum import Members
+from corgi.core.paxos.replica import Replica
 from idle_links import IdleLinks
 
 GROUP = GroupId(0)

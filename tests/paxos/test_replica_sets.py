@@ -13,11 +13,11 @@ from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_ballot,
 from corgi.base.records import encode_batch
 from corgi.base.replica_sets import ReplicaSet, changed, encode_change, may_change_set
 from corgi.broker.node.paxos_host import PaxosHost
-from corgi.paxos.messages import Accept, Accepted, Learned
-from corgi.paxos.node_messages import ReadSlot, ReadSlots
-from corgi.paxos.quorum import Members
-from corgi.state.commands import encode_partition_open
-from corgi.state.machine import Machine
+from corgi.core.paxos.messages import Accept, Accepted, Learned
+from corgi.core.paxos.node_messages import ReadSlot, ReadSlots
+from corgi.core.paxos.quorum import Members
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.machine import Machine
 from memory_cluster import Cluster
 
 G = GroupId(0)

@@ -12,7 +12,7 @@ from corgi.base.command import CommandKind, iter_commands
 from corgi.base.ids import NodeId, Slot, TopicId, make_ballot
 from corgi.base.ports import RecordKind
 from corgi.base.records import encode_batch
-from corgi.paxos.messages import (
+from corgi.core.paxos.messages import (
     Accept,
     Accepted,
     Commit,
@@ -469,8 +469,8 @@ def test_no_slot_is_chosen_twice_over_many_takeovers() -> None:
 
 def test_promises_come_in_chunks_and_count_when_whole() -> None:
     """A promise carries the acceptor's chosen prefix and accepted pairs, in chunks."""
-    from corgi.paxos.leader import Candidate
-    from corgi.paxos.quorum import Members
+    from corgi.core.paxos.leader import Candidate
+    from corgi.core.paxos.quorum import Members
 
     members = Members([NodeId(1), NodeId(2), NodeId(3)])
     candidate = Candidate(make_ballot(3, NodeId(1)), Slot(1), members, forced=False, now=0.0)
@@ -498,8 +498,8 @@ def cluster_group() -> Any:
 
 def test_re_proposal_below_a_chosen_prefix_is_an_invariant() -> None:
     """A proposer that has not learned the highest prefix among its promises raises an error instead of proposing."""
-    from corgi.paxos.leader import Candidate
-    from corgi.paxos.quorum import Members
+    from corgi.core.paxos.leader import Candidate
+    from corgi.core.paxos.quorum import Members
 
     members = Members([NodeId(1), NodeId(2), NodeId(3)])
     candidate = Candidate(make_ballot(3, NodeId(1)), Slot(1), members, forced=False, now=0.0)

@@ -4,8 +4,8 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import RANK_DELAY_S
-from corgi.paxos.quorum import Members
-from corgi.paxos.takeover import BACKOFF_MAX_S, Takeover
+from corgi.core.paxos.quorum import Members
+from corgi.core.paxos.takeover import BACKOFF_MAX_S, Takeover
 from idle_links import IdleLinks
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from corgi.base.ids import NodeId, Slot, make_ballot
-from corgi.paxos.leader import Tenure
-from corgi.paxos.quorum import Members
+from corgi.core.paxos.leader import Tenure
+from corgi.core.paxos.quorum import Members
 
 A, B, C = map(NodeId, (1, 2, 3))
 

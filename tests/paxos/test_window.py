@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from corgi.paxos.window import GROWTH, Window, WindowShare
+from corgi.core.paxos.window import GROWTH, Window, WindowShare
 
 FIRST, FLOOR, DELAY_S = 100_000, 10_000, 0.5
 

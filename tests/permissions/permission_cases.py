@@ -18,7 +18,7 @@ import msgspec
 
 import corgi
 from corgi._internal import finish_with_result
-from corgi.auth.access import CLUSTER_NAME, Kind
+from corgi.base.auth.access import CLUSTER_NAME, Kind
 from corgi.gateway.sqs.moves import TASK, Task
 from corgi.integration import PollTerms, poll_leases
 from waiting import eventually

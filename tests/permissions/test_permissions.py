@@ -22,8 +22,8 @@ from permission_cases import CASES, EXEMPT, RESOURCES, Case, Values, a_letter, a
 from websockets.asyncio.client import connect as connect_socket
 
 import corgi
-from corgi.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Operation, Rule
-from corgi.auth.policy import record_of
+from corgi.base.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Operation, Rule
+from corgi.base.auth.policy import record_of
 from corgi.base.directory import Edit
 from corgi.base.ids import FIRST_USER_TOPIC
 from corgi.broker.users.guard import Guard

@@ -20,10 +20,10 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.runtime.disk import DiskLog, DiskOptions
-from corgi.runtime.preparer import FillOptions
-from corgi.runtime.segments import write_fully
-from corgi.runtime.syncer import Done, Written
+from corgi.server.runtime.disk import DiskLog, DiskOptions
+from corgi.server.runtime.preparer import FillOptions
+from corgi.server.runtime.segments import write_fully
+from corgi.server.runtime.syncer import Done, Written
 from waiting import eventually
 
 CLUSTER = b"c" * 16

@@ -10,8 +10,8 @@ from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession, LogRecord
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PeerMessage
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.messages import PeerMessage
+from corgi.core.paxos.node_messages import Heartbeat
 from corgi.wire.client_session import Answer, CallerSession
 from corgi.wire.messages import WireMessage
 from corgi.wire.receiver import Scratch

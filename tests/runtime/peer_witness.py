@@ -1,6 +1,6 @@
 """A peer handler that records the connections that it is given."""
 
-from corgi.runtime.connection import FrameConnection
+from corgi.server.runtime.connection import FrameConnection
 from corgi.wire.frame import Frame
 
 

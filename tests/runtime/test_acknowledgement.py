@@ -17,11 +17,11 @@ import corgi
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder
-from corgi.runtime.segments import write_fully
-from corgi.runtime.syncer import Done, Written
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.segments import write_fully
+from corgi.server.runtime.syncer import Done, Written
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long

@@ -12,11 +12,11 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
-from corgi.runtime import drive
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder
 from corgi.server.config import check
+from corgi.server.runtime import drive
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import Folder
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long

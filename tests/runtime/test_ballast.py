@@ -11,8 +11,8 @@ import pytest
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
-from corgi.runtime.folder import Folder
-from corgi.runtime.snapshots import SnapshotFiles
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.snapshots import SnapshotFiles
 
 pytestmark = pytest.mark.integration("root")
 

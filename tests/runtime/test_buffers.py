@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 import corgi
 from corgi.base.limits import KIB, MIB
-from corgi.kafka.receiver import KafkaReceiver
-from corgi.runtime import buffers
-from corgi.runtime.buffers import UNCLEARED_BYTES_MIN, uncleared
+from corgi.broker.kafka.receiver import KafkaReceiver
+from corgi.server.runtime import buffers
+from corgi.server.runtime.buffers import UNCLEARED_BYTES_MIN, uncleared
 from corgi.testing.embedded import Broker
 from corgi.wire.receiver import Scratch
 

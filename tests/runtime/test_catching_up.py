@@ -12,8 +12,8 @@ from three_drivers import SEGMENT_BYTES, trio
 import corgi
 from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
-from corgi.runtime.folder import Folder
-from corgi.runtime.segments import segment_numbers
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.segments import segment_numbers
 from waiting import eventually
 
 pytestmark = pytest.mark.long

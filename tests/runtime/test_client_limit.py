@@ -19,15 +19,15 @@ from peer_witness import PeerWitness
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.log.record import DATA_FROM, LogIdentity
-from corgi.paxos.node_messages import PeerHello
-from corgi.runtime import client_limit as limit_module
-from corgi.runtime.client_limit import ClientLimit
-from corgi.runtime.net import Listener
-from corgi.runtime.platform import raise_file_limit
-from corgi.runtime.preparer import Preparer
-from corgi.runtime.segments import segment_numbers
-from corgi.runtime.turn import Turn
+from corgi.core.log.record import DATA_FROM, LogIdentity
+from corgi.core.paxos.node_messages import PeerHello
+from corgi.server.runtime import client_limit as limit_module
+from corgi.server.runtime.client_limit import ClientLimit
+from corgi.server.runtime.net import Listener
+from corgi.server.runtime.platform import raise_file_limit
+from corgi.server.runtime.preparer import Preparer
+from corgi.server.runtime.segments import segment_numbers
+from corgi.server.runtime.turn import Turn
 from corgi.testing.embedded import Broker
 from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Scratch

@@ -16,10 +16,10 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Position
-from corgi.runtime import nowait, page_cache
-from corgi.runtime import reads as reads_module
-from corgi.runtime.reads import Reads
-from corgi.runtime.segments import segment_path
+from corgi.server.runtime import nowait, page_cache
+from corgi.server.runtime import reads as reads_module
+from corgi.server.runtime.reads import Reads
+from corgi.server.runtime.segments import segment_path
 from waiting import PATIENCE_S, eventually
 
 SEGMENT_BYTES = 64 * 1024

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from corgi.runtime import collector
-from corgi.runtime.collector import Collector
+from corgi.server.runtime import collector
+from corgi.server.runtime.collector import Collector
 
 pytestmark = pytest.mark.long
 

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from corgi.runtime import bounded_wait, derived_files, nowait
-from corgi.runtime.derived_files import DerivedFolder
+from corgi.server.runtime import bounded_wait, derived_files, nowait
+from corgi.server.runtime.derived_files import DerivedFolder
 from waiting import PATIENCE_S, eventually
 
 

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from corgi.auth.security import Security
-from corgi.auth.tokens import RECOVERY_FILE, digest_of
+from corgi.base.auth.security import Security
+from corgi.base.auth.tokens import RECOVERY_FILE, digest_of
 from corgi.base.directory import EMPTY, Directory, TokenRecord, UserRecord
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import connect
-from corgi.runtime.directory_file import DirectoryFile
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import USERS as FILE
-from corgi.runtime.folder import Folder
+from corgi.server.runtime.directory_file import DirectoryFile
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import USERS as FILE
+from corgi.server.runtime.folder import Folder
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long

@@ -33,14 +33,14 @@ from disk_fixture import (
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
 from corgi.base.ports import LogRecord
-from corgi.log.record import DATA_FROM
-from corgi.runtime import preparer, segments
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.io_vector import IoVector
-from corgi.runtime.preparer import FillOptions
-from corgi.runtime.segments import segment_path, write_fully
-from corgi.runtime.syncer import Syncer, ThreadSyncer, UringSyncer, best_syncer
-from corgi.runtime.uring import SyncRing
+from corgi.core.log.record import DATA_FROM
+from corgi.server.runtime import preparer, segments
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.io_vector import IoVector
+from corgi.server.runtime.preparer import FillOptions
+from corgi.server.runtime.segments import segment_path, write_fully
+from corgi.server.runtime.syncer import Syncer, ThreadSyncer, UringSyncer, best_syncer
+from corgi.server.runtime.uring import SyncRing
 from waiting import PATIENCE_S, eventually
 
 needs_io_uring = pytest.mark.integration("io-uring")
@@ -250,7 +250,7 @@ async def test_short_write_is_not_taken_for_a_sync(tmp_path: Path) -> None:
     """The limit on the file size cuts the write short, and then refuses its rest."""
     program = """if True:
         import asyncio, os, resource, signal, sys
-        from corgi.runtime.syncer import UringSyncer
+        from corgi.server.runtime.syncer import UringSyncer
         async def main():
             done = asyncio.get_running_loop().create_future()
             syncer = UringSyncer(asyncio.get_running_loop())
@@ -280,7 +280,7 @@ async def test_where_io_uring_is_forbidden_a_thread_syncs(monkeypatch: pytest.Mo
     def forbidden(loop: asyncio.AbstractEventLoop) -> Syncer:
         raise OSError(errno.EPERM, "not allowed")
 
-    monkeypatch.setattr("corgi.runtime.syncer.UringSyncer", forbidden)
+    monkeypatch.setattr("corgi.server.runtime.syncer.UringSyncer", forbidden)
     syncer = best_syncer(asyncio.get_running_loop())
     try:
         assert syncer.name == "thread"
@@ -632,13 +632,13 @@ async def test_a_process_killed_in_the_middle_lost_nothing_that_it_released(tmp_
 
 
 async def test_idle_check_shows_a_hung_disk_and_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.runtime.disk.IDLE_CHECK_S", 0.0)
+    monkeypatch.setattr("corgi.server.runtime.disk.IDLE_CHECK_S", 0.0)
     options = replace(SMALL, make_syncer=ThreadSyncer, close_after_s=3600.0)
     works = threading.Event()
     async with running(tmp_path, options) as world:
         world.append(1)
         await world.until_released(1)
-        monkeypatch.setattr("corgi.runtime.platform.sync_data", lambda _: works.wait(PATIENCE_S))
+        monkeypatch.setattr("corgi.server.runtime.platform.sync_data", lambda _: works.wait(PATIENCE_S))
         assert world.log.unsynced_age() == 0.0
         world.log.check_if_idle()
         await turns(3)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.runtime.disk_forecast import FORECAST_S_MAX, QUIET_S_MIN, WINDOW_S, Trend
+from corgi.server.runtime.disk_forecast import FORECAST_S_MAX, QUIET_S_MIN, WINDOW_S, Trend
 
 
 def forecast(available_at, until_s):

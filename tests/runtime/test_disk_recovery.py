@@ -15,9 +15,9 @@ from disk_fixture import SEGMENT_BYTES, SMALL, DiskLogFixture, in_hand, running,
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import LogRecord
-from corgi.runtime import segments
-from corgi.runtime.disk import DiskLog, DiskOptions
-from corgi.runtime.segments import segment_path
+from corgi.server.runtime import segments
+from corgi.server.runtime.disk import DiskLog, DiskOptions
+from corgi.server.runtime.segments import segment_path
 from waiting import eventually
 
 pytestmark = pytest.mark.long

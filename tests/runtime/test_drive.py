@@ -21,12 +21,12 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId
 from corgi.base.limits import KIB
 from corgi.base.ports import ClientSession, LogRecord, RecordKind
 from corgi.broker.options import NodeOptions
-from corgi.paxos.node_messages import Heartbeat
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.durable import replace_file
-from corgi.runtime.folder import Folder, read_identity
-from corgi.runtime.node_timer import LATE_S
+from corgi.core.paxos.node_messages import Heartbeat
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver, FolderWriter
+from corgi.server.runtime.durable import replace_file
+from corgi.server.runtime.folder import Folder, read_identity
+from corgi.server.runtime.node_timer import LATE_S
 from corgi.wire import messages as m
 from waiting import PATIENCE_S, eventually
 
@@ -452,8 +452,8 @@ async def test_hung_disk_only_postpones_a_feature_level(tmp_path: Path, monkeypa
     with Folder.rejoin(tmp_path, CLUSTER, NodeId(1), 4, segment_bytes=256 * KIB) as folder:
         driver = driver_of(tmp_path, notes=FolderWriter.of(folder))
         await driver.start()
-        monkeypatch.setattr("corgi.runtime.bounded_wait.WAIT_S", 0.05)
-        monkeypatch.setattr("corgi.runtime.folder.replace_file", hung)
+        monkeypatch.setattr("corgi.server.runtime.bounded_wait.WAIT_S", 0.05)
+        monkeypatch.setattr("corgi.server.runtime.folder.replace_file", hung)
         assert [recorded(), recorded(), driver.running] == [False, False, True]
         responds.set()
         await eventually(recorded)

@@ -13,10 +13,10 @@ from disk_fixture import running
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import SnapshotName
-from corgi.runtime.durable import replace_file
-from corgi.runtime.folder import Folder
-from corgi.runtime.segments import delete_segments, segment_path
-from corgi.runtime.snapshots import SnapshotFiles
+from corgi.server.runtime.durable import replace_file
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.segments import delete_segments, segment_path
+from corgi.server.runtime.snapshots import SnapshotFiles
 
 NAME = SnapshotName(GroupId(0), Slot(7), 1)
 

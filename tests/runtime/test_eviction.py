@@ -13,10 +13,10 @@ from disk_fixture import SMALL, DiskLogFixture, accept, in_hand, running
 from corgi.base.ids import NodeId, Position
 from corgi.base.limits import KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.paxos.messages import Accepted
-from corgi.runtime import disk, eviction, platform
-from corgi.runtime.eviction import JOB_BYTES, RUN_BYTES_MIN, Evictor
-from corgi.runtime.segments import segment_path
+from corgi.core.paxos.messages import Accepted
+from corgi.server.runtime import disk, eviction, platform
+from corgi.server.runtime.eviction import JOB_BYTES, RUN_BYTES_MIN, Evictor
+from corgi.server.runtime.segments import segment_path
 from waiting import eventually
 
 SEGMENT_BYTES = 64 * MIB

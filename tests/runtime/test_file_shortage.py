@@ -14,10 +14,10 @@ from disk_fixture import running
 
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import SnapshotName, SpoolName
-from corgi.runtime import file_shortage
-from corgi.runtime.derived_files import DerivedFolder
-from corgi.runtime.snapshots import SnapshotFiles
-from corgi.runtime.spool import SpoolFolder
+from corgi.server.runtime import file_shortage
+from corgi.server.runtime.derived_files import DerivedFolder
+from corgi.server.runtime.snapshots import SnapshotFiles
+from corgi.server.runtime.spool import SpoolFolder
 
 FAILURES = 30
 

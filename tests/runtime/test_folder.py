@@ -16,8 +16,8 @@ import pytest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.runtime import folder as folder_module
-from corgi.runtime.folder import Folder
+from corgi.server.runtime import folder as folder_module
+from corgi.server.runtime.folder import Folder
 
 CLUSTER = b"c" * 16
 NODE = NodeId(3)
@@ -135,7 +135,7 @@ def test_rejoining_node_has_a_new_identity_and_recovers_first(tmp_path: Path) ->
 HOLD = """
 import sys
 from pathlib import Path
-from corgi.runtime.folder import Folder
+from corgi.server.runtime.folder import Folder
 folder = Folder.open(Path(sys.argv[1]), 3)
 print("held", flush=True)
 sys.stdin.readline()

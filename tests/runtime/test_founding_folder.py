@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from corgi.backup.restore import restoring
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState, Incarnation
-from corgi.runtime import folder as module
-from corgi.runtime.folder import IDENTITY, SPOOL, Folder, holds_node
+from corgi.server.backup.restore import restoring
+from corgi.server.runtime import folder as module
+from corgi.server.runtime.folder import IDENTITY, SPOOL, Folder, holds_node
 
 CLUSTER, SEGMENT_BYTES = b"c" * 16, 64 * 1024
 WAITING = FoundingState(start="if-empty", founders=(1, 2, 3))

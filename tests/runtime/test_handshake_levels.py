@@ -8,7 +8,7 @@ import pytest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.broker.options import NodeOptions
-from corgi.runtime.handshake import DATA, FOUND, check_hello, make_hello
+from corgi.server.runtime.handshake import DATA, FOUND, check_hello, make_hello
 
 ONE = NodeOptions(1, bytes(16), bytes(16), 1, (1, 2))
 VERSION = levels.PEER_VERSIONS[levels.CLUSTER_INCARNATIONS]

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from disk_fixture import SMALL, DiskLogFixture, in_hand, running, told_by_killed, turns
 
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.syncer import Syncer, ThreadSyncer, UringSyncer
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.syncer import Syncer, ThreadSyncer, UringSyncer
 from waiting import eventually
 
 pytestmark = pytest.mark.long

@@ -13,13 +13,13 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder
-from corgi.runtime.segments import segment_path
 from corgi.server.assemble import Mode
 from corgi.server.config import check
 from corgi.server.run import run_node
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.segments import segment_path
 from waiting import eventually
 
 SEGMENT_BYTES = 256 * KIB

@@ -6,7 +6,7 @@ import pytest
 
 from corgi.base.limits import MIB
 from corgi.base.memory import MemoryReading
-from corgi.runtime.memory import MemoryFiles, release_free_memory
+from corgi.server.runtime.memory import MemoryFiles, release_free_memory
 
 RESIDENT = 60 * MIB
 MACHINE = MemoryReading(RESIDENT, RESIDENT, 8192 * MIB)

@@ -18,7 +18,7 @@ from corgi.base.errors import NO_QUORUM, CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import KIB
 from corgi.broker.consumers import terms
-from corgi.log.record import (
+from corgi.core.log.record import (
     BATCH_HEADER_BYTES,
     DATA_FROM,
     BatchHeader,
@@ -28,13 +28,13 @@ from corgi.log.record import (
     decode_segment_header,
     segment_seed,
 )
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.folder import Folder
-from corgi.runtime.segments import segment_path
+from corgi.core.state.outcomes import Outcome
 from corgi.server.assemble import Mode, open_folder
 from corgi.server.config import ServerConfig
-from corgi.state.outcomes import Outcome
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver, FolderWriter
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.segments import segment_path
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

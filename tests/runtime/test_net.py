@@ -24,9 +24,9 @@ from corgi.base.limits import (
 )
 from corgi.base.ports import ClientSession
 from corgi.broker.messages.backpressure import Pausable
-from corgi.paxos.node_messages import PeerHello
-from corgi.runtime import listening, net
-from corgi.runtime.connection import (
+from corgi.core.paxos.node_messages import PeerHello
+from corgi.server.runtime import listening, net
+from corgi.server.runtime.connection import (
     FRAMES_PER_TURN,
     TCP_NOTSENT_LOWAT,
     UNSENT_BYTES,
@@ -34,8 +34,8 @@ from corgi.runtime.connection import (
     FrameConnection,
     Hold,
 )
-from corgi.runtime.net import Listener
-from corgi.runtime.turn import READERS_PER_TURN, Turn
+from corgi.server.runtime.net import Listener
+from corgi.server.runtime.turn import READERS_PER_TURN, Turn
 from corgi.wire import messages as m
 from corgi.wire.frame import FRAME, encode_frame
 from corgi.wire.receiver import Scratch

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from corgi.broker.peers.stalls import Stalls
-from corgi.runtime.node_timer import NodeTimer
+from corgi.server.runtime.node_timer import NodeTimer
 
 
 @pytest.mark.parametrize(("advance_s", "late_s"), [(0.001, 0.0), (0.5, 0.5)])

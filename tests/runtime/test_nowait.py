@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.runtime import nowait, platform
+from corgi.server.runtime import nowait, platform
 
 CONTENT = bytes(range(256)) * 1024
 

@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.runtime import object_store
-from corgi.runtime.object_store import SAME_HUNG_MAX, THREADS_MAX, ThreadedObjectStores
+from corgi.server.runtime import object_store
+from corgi.server.runtime.object_store import SAME_HUNG_MAX, THREADS_MAX, ThreadedObjectStores
 from waiting import PATIENCE_S
 
 

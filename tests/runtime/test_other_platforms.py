@@ -24,7 +24,7 @@ for module, names in {
 }.items():
     for name in names.split():
         vars(module).pop(name, None)  # some builds of Python lack it anyway
-sys.modules["uvloop"] = sys.modules["corgi.runtime.uring"] = None
+sys.modules["uvloop"] = sys.modules["corgi.server.runtime.uring"] = None
 
 def no_proc(event, arguments):
     if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith(("/proc", "/dev/fd")):
@@ -38,8 +38,8 @@ fcntl.F_FULLFSYNC = 51
 fcntl.fcntl = lambda fd, command, *rest: linux_fsync(fd) if command == 51 else linux_fcntl(fd, command, *rest)
 os.fsync = lambda fd: os._exit(99)  # it would not be durable
 
-import corgi.runtime.platform
-corgi.runtime.platform.IS_LINUX = False
+import corgi.server.runtime.platform
+corgi.server.runtime.platform.IS_LINUX = False
 """
 
 LIKE_WINDOWS = """

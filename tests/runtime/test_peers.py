@@ -14,18 +14,18 @@ from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
-from corgi.paxos.catalog import PEER_VERSION
-from corgi.paxos.messages import Accept, Commit, PeerMessage
-from corgi.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello, before_level_8
-from corgi.runtime import peer_dialer
-from corgi.runtime import peers as peers_module
-from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
-from corgi.runtime.net import Listener
-from corgi.runtime.peer_dialer import PeerDialer
-from corgi.runtime.peer_end import PeerEnd
-from corgi.runtime.peers import SILENT_WATCHES, Peers
-from corgi.runtime.platform import raise_file_limit
-from corgi.runtime.turn import Turn
+from corgi.core.paxos.catalog import PEER_VERSION
+from corgi.core.paxos.messages import Accept, Commit, PeerMessage
+from corgi.core.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello, before_level_8
+from corgi.server.runtime import peer_dialer
+from corgi.server.runtime import peers as peers_module
+from corgi.server.runtime.handshake import BEAT, DATA, check_hello, make_hello
+from corgi.server.runtime.net import Listener
+from corgi.server.runtime.peer_dialer import PeerDialer
+from corgi.server.runtime.peer_end import PeerEnd
+from corgi.server.runtime.peers import SILENT_WATCHES, Peers
+from corgi.server.runtime.platform import raise_file_limit
+from corgi.server.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
 from corgi.wire.receiver import Scratch

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.runtime import platform
+from corgi.server.runtime import platform
 from waiting import PATIENCE_S
 
 F_FULLFSYNC = 51

@@ -17,7 +17,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.base.limits import MIB
 from corgi.broker.storage import repair
-from corgi.runtime.segments import segment_path
+from corgi.server.runtime.segments import segment_path
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

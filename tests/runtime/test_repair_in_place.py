@@ -7,9 +7,9 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
-from corgi.log.record import DATA_FROM, RECORD_HEADER_BYTES, LogIdentity
-from corgi.runtime.reads import Reads
-from corgi.runtime.segments import make_segment, repair_record, segment_path
+from corgi.core.log.record import DATA_FROM, RECORD_HEADER_BYTES, LogIdentity
+from corgi.server.runtime.reads import Reads
+from corgi.server.runtime.segments import make_segment, repair_record, segment_path
 from waiting import PATIENCE_S
 
 IDENTITY = LogIdentity(b"c" * 16, NodeId(1))

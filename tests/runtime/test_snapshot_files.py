@@ -16,11 +16,11 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder
-from corgi.runtime.segments import segment_numbers
-from corgi.runtime.snapshots import SnapshotFiles
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.segments import segment_numbers
+from corgi.server.runtime.snapshots import SnapshotFiles
 from waiting import eventually
 
 SEGMENT = 256 * KIB
@@ -166,7 +166,7 @@ async def test_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyP
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "no room")
 
-    monkeypatch.setattr("corgi.runtime.snapshots.write_fully", full)
+    monkeypatch.setattr("corgi.server.runtime.snapshots.write_fully", full)
     told: asyncio.Future[CorgiError | None] = loop.create_future()
     files.write(SnapshotName(GroupId(0), Slot(1), 1), [b"x"], told.set_result)
     error = await told

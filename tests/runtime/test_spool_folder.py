@@ -15,7 +15,7 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import SpoolName
-from corgi.runtime.spool import SpoolFolder
+from corgi.server.runtime.spool import SpoolFolder
 
 NAME = SpoolName(GroupId(3), 17, NodeId(2))
 

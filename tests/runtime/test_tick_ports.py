@@ -13,8 +13,8 @@ from net_world import HOST, Probe
 import corgi
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
-from corgi.runtime import ticks
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
+from corgi.server.runtime import ticks
 from corgi.testing.embedded import Broker
 from corgi.wire import messages as m
 from corgi.wire.frame import encode_frame

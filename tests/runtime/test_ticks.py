@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.runtime.ticks import BUSY_S, RECENT, SMALL_BYTES, Ticks
+from corgi.server.runtime.ticks import BUSY_S, RECENT, SMALL_BYTES, Ticks
 from corgi.wire.frame import Frame
 
 INTERVAL_S = 0.005

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from corgi.runtime import watchdog
-from corgi.runtime.watchdog import CHECK_S, STUCK_CPU_S, StuckTime, watching_loop
+from corgi.server.runtime import watchdog
+from corgi.server.runtime.watchdog import CHECK_S, STUCK_CPU_S, StuckTime, watching_loop
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually_sync
 

@@ -13,9 +13,9 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import Folder
 from waiting import PATIENCE_S, eventually
 
 SEGMENT_BYTES = 256 * KIB

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.schemas.formats import decode
-from corgi.schemas.framing import Schema
+from corgi.gateway.schemas.formats import decode
+from corgi.gateway.schemas.framing import Schema
 from schema_support import avro, framed
 
 ID = "00000000-0000-0000-0000-000000000001"

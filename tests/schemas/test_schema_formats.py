@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from corgi.schemas.formats import decode
-from corgi.schemas.framing import Schema, schema_id_of
+from corgi.gateway.schemas.formats import decode
+from corgi.gateway.schemas.framing import Schema, schema_id_of
 from schema_support import AVRO, JSON, NESTED_AVRO, NESTED_PROTOBUF, PROTOBUF, SCHEMAS, avro, framed, order
 
 ADA = b"\x0a\x03ada"  # Protobuf field 1

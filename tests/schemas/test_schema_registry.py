@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.schemas import decoder, registry
-from corgi.schemas.decoder import Decoder
-from corgi.schemas.registry import RETRY_S, Registry
+from corgi.gateway.schemas import decoder, registry
+from corgi.gateway.schemas.decoder import Decoder
+from corgi.gateway.schemas.registry import RETRY_S, Registry
 from schema_support import CHAIN, NULLS, SCHEMAS, FakeRegistry, avro, fake_registry, framed, order
 
 pytestmark = pytest.mark.long

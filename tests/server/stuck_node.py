@@ -5,8 +5,8 @@ import sys
 import time
 
 from corgi.cli.main import main
-from corgi.delivery.polls import Poll
-from corgi.runtime import watchdog
+from corgi.core.delivery.polls import Poll
+from corgi.server.runtime import watchdog
 
 
 def spin_in_python():

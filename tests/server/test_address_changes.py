@@ -19,8 +19,8 @@ from corgi.broker.options import NodeOptions
 from corgi.cli.main import main
 from corgi.client.blocking.corgi import connect
 from corgi.client.transport import dialing
-from corgi.runtime.handshake import DATA, check_hello, make_hello
 from corgi.server.ports import reserve_free
+from corgi.server.runtime.handshake import DATA, check_hello, make_hello
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
 

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from corgi.runtime.drive import Driver
 from corgi.server.assemble import Mode
 from corgi.server.config import check
 from corgi.server.ports import reserve_free
 from corgi.server.run import run_node
+from corgi.server.runtime.drive import Driver
 from deploy.pod_sandbox import child_of
 from waiting import PATIENCE_S, eventually_sync
 

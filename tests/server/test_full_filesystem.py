@@ -49,7 +49,7 @@ def full_nodes(mq: Corgi) -> int:
 
 def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None:
     with (
-        ProcessCluster(disk / "cluster", nodes=3, groups=2, program=("corgi.chaos.node_process",)) as cluster,
+        ProcessCluster(disk / "cluster", nodes=3, groups=2, program=("corgi.lab.chaos.node_process",)) as cluster,
         connect(cluster.native, publish_timeout="2s") as mq,
     ):
         mq.topics.create("t", partitions=2)
@@ -75,7 +75,7 @@ def run(cluster: ProcessCluster, command: str) -> subprocess.CompletedProcess[st
 
 def test_an_operator_follows_the_guide_on_a_full_file_system(disk: Path) -> None:
     with (
-        ProcessCluster(disk / "cluster", nodes=3, groups=2, program=("corgi.chaos.node_process",)) as cluster,
+        ProcessCluster(disk / "cluster", nodes=3, groups=2, program=("corgi.lab.chaos.node_process",)) as cluster,
         connect(cluster.native, publish_timeout="2s") as mq,
     ):
         mq.topics.create("t", partitions=1)

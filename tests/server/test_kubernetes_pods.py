@@ -20,14 +20,14 @@ from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.admin.nodes import ClusterNode
-from corgi.runtime.folder import ASKING, SPOOL, Folder
 from corgi.server.config import UNSAFE_PHRASE, gather
 from corgi.server.kubernetes.pod_node import PodSupervisor
 from corgi.server.kubernetes.pods import PodConfig, Pods
 from corgi.server.kubernetes.preflight import check_administrator, check_configuration
 from corgi.server.kubernetes.resize import Resize
 from corgi.server.kubernetes.volume import adopt_spool, discard_node
-from corgi.tls.certificates import hosts_of, name_of, read_certificates
+from corgi.server.runtime.folder import ASKING, SPOOL, Folder
+from corgi.wire.tls.certificates import hosts_of, name_of, read_certificates
 
 SERVICE = "mq.prod.svc.cluster.local"
 CLUSTER = "c0" * 16

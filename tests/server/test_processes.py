@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX
+from corgi.base.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.server.joining import Entry

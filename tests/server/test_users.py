@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from corgi.auth.access import ANONYMOUS, Kind, Operation
-from corgi.auth.credentials import (
+from corgi.base.auth.access import ANONYMOUS, Kind, Operation
+from corgi.base.auth.credentials import (
     MECHANISMS,
     PLAIN,
     SCRAM_SHA_256,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from corgi.sim.checks.findings import Findings
-from corgi.sim.checks.true_time import Error, Span
-from corgi.sim.world import World
+from corgi.lab.sim.checks.findings import Findings
+from corgi.lab.sim.checks.true_time import Error, Span
+from corgi.lab.sim.world import World
 
 
 class Scene(Findings):

@@ -9,7 +9,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
 from corgi.broker.service.fence import Unfenced
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.messages import AlterTopic
 
 SEGMENTS = 6

@@ -10,9 +10,9 @@ from storage_scene import BUSY, KIB
 from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import META
-from corgi.sim.cluster import Cluster, ClusterOptions, address_of
-from corgi.sim.world import World
-from corgi.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, placement_change
+from corgi.core.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, placement_change
+from corgi.lab.sim.cluster import Cluster, ClusterOptions, address_of
+from corgi.lab.sim.world import World
 from corgi.wire.messages import CreateTopic
 
 MEMORY = BUSY + 1

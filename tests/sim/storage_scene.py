@@ -9,12 +9,12 @@ from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.limits import KIB
 from corgi.base.records import encode_batch
 from corgi.broker.service.fence import Unfenced
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.world import World
-from corgi.state.commands import encode_log_start
-from corgi.state.fingerprint import fingerprint
-from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
+from corgi.core.state.commands import encode_log_start
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.world import World
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteRecords
 from coroutines import administer
 

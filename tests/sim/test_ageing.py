@@ -21,14 +21,14 @@ from corgi.broker.node.node import Node
 from corgi.broker.topics import retention
 from corgi.client.admin.groups import Groups
 from corgi.client.consume.api import ConsumerApi
-from corgi.history.model import History
-from corgi.sim import process
-from corgi.sim.clients.context import RunContext
-from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.sessions import Connections
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.limits import shrunk
-from corgi.sim.world import World
+from corgi.lab.history.model import History
+from corgi.lab.sim import process
+from corgi.lab.sim.clients.context import RunContext
+from corgi.lab.sim.clients.machines import Machine
+from corgi.lab.sim.clients.sessions import Connections
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.limits import shrunk
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 
@@ -40,17 +40,17 @@ JOBS = 6
 SMALL_LIMITS = {
     ("broker.topics.retention", "SYSTEM_BYTES"): 1_024,
     ("broker.key_index.memtable", "MEMTABLE_POSTINGS"): 8,
-    ("state.catalog", "JOURNAL_MAX"): 8,
-    ("state.producer_names", "NAMES_MAX"): 3,
-    ("state.blocks", "BLOCK_BATCHES"): 4,
+    ("core.state.catalog", "JOURNAL_MAX"): 8,
+    ("core.state.producer_names", "NAMES_MAX"): 3,
+    ("core.state.blocks", "BLOCK_BATCHES"): 4,
     ("broker.queues.top", "KEPT"): 1,
     ("broker.trace.index", "SEGMENT_POSTINGS"): 8,
     ("broker.trace.index", "CURSORS_MAX"): 2,
-    ("delivery.limits", "COLD_CACHE_VALUES"): 1,
-    ("log.slots", "BLOCK_BITS"): 4,
-    ("log.slots", "BLOCK_SLOTS"): 16,
-    ("log.slots", "_MASK"): 15,
-    ("log.slots", "_SPARSE"): 1,
+    ("core.delivery.limits", "COLD_CACHE_VALUES"): 1,
+    ("core.log.slots", "BLOCK_BITS"): 4,
+    ("core.log.slots", "BLOCK_SLOTS"): 16,
+    ("core.log.slots", "_MASK"): 15,
+    ("core.log.slots", "_SPARSE"): 1,
 }
 IGNORED = {
     "Machine.apply",  # the simulator's checks replace this method
@@ -87,7 +87,7 @@ def sizes(node: Node) -> Counter[str]:
         else:
             children = [(path, child) for child in gc.get_referents(one)]
         for child_path, child in children:
-            foreign = isinstance(child, type | ModuleType) or type(child).__module__.startswith("corgi.sim")
+            foreign = isinstance(child, type | ModuleType) or type(child).__module__.startswith("corgi.lab.sim")
             if id(child) not in seen and not foreign:
                 seen.add(id(child))
                 waiting.append((child_path, child))

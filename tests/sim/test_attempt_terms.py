@@ -8,9 +8,9 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import make_ballot
-from corgi.sim.checks.queues import DEATHS, DIED, QueueHistory, Term, queue_attempts
-from corgi.sim.clients import queue_workers
-from corgi.sim.clients.queue_workers import AttachedTerms, QueueWorker, draw
+from corgi.lab.sim.checks.queues import DEATHS, DIED, QueueHistory, Term, queue_attempts
+from corgi.lab.sim.clients import queue_workers
+from corgi.lab.sim.clients.queue_workers import AttachedTerms, QueueWorker, draw
 from corgi.wire.queue_messages import Work, WorkReply
 
 OLD = Term(node=1, ballot=make_ballot(1, 1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.sim.run import Options, run_seed
+from corgi.lab.sim.run import Options, run_seed
 
 pytestmark = pytest.mark.long
 

@@ -12,12 +12,12 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
-from corgi.sim import campaign as module
-from corgi.sim.campaign import Campaign, SeedOutcome, Task
-from corgi.sim.mutants import MUTANTS
-from corgi.sim.report import explain
-from corgi.sim.run import Options, Result, run_seed
-from corgi.sim.world import World
+from corgi.lab.sim import campaign as module
+from corgi.lab.sim.campaign import Campaign, SeedOutcome, Task
+from corgi.lab.sim.mutants import MUTANTS
+from corgi.lab.sim.report import explain
+from corgi.lab.sim.run import Options, Result, run_seed
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 

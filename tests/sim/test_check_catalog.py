@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import corgi.sim
-from corgi.sim.checks.catalog import GENERAL
-from corgi.sim.focus import FOCUSES
+import corgi.lab.sim
+from corgi.lab.sim.checks.catalog import GENERAL
+from corgi.lab.sim.focus import FOCUSES
 
 LISTED = {*GENERAL, *[name for scenario in FOCUSES.values() for name in scenario.checks]}
 OF_THE_RUN = {"too-small", "idle-workload", "workload-failed"}  # they concern the simulator, and have no cases
@@ -15,7 +15,7 @@ REPORTED = re.compile(r'(?:violate|Violation)\(\s*"([a-z-]+)"')
 
 
 def test_reported_checks_are_listed() -> None:
-    sources = [path.read_text() for path in Path(corgi.sim.__file__).parent.rglob("*.py")]
+    sources = [path.read_text() for path in Path(corgi.lab.sim.__file__).parent.rglob("*.py")]
     assert {name for text in sources for name in REPORTED.findall(text)} - LISTED == OF_THE_RUN
 
 

@@ -11,7 +11,7 @@ from check_support import Scene
 from corgi.base.command import encode_value
 from corgi.base.ids import Slot
 from corgi.base.levels import ELAPSED_TIME
-from corgi.sim.checks.elapsed_time import ElapsedTimeCheck
+from corgi.lab.sim.checks.elapsed_time import ElapsedTimeCheck
 
 
 @pytest.mark.parametrize(

@@ -17,17 +17,17 @@ from corgi.base import limits
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
-from corgi.broker.groups import proposals
 from corgi.broker.node import paxos_host
+from corgi.broker.paxos_groups import proposals
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.storage import catch_up
-from corgi.paxos import acceptor, followers
-from corgi.paxos.messages import Accepted
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.network import NetworkOptions
-from corgi.sim.world import World
-from corgi.state.commands import encode_partition_open
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos import acceptor, followers
+from corgi.core.paxos.messages import Accepted
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.outcomes import Outcome
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.network import NetworkOptions
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 

@@ -7,11 +7,11 @@ from collections import Counter
 
 import pytest
 
-from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.transactions import TransactionalClient
-from corgi.sim.faults import KINDS
-from corgi.sim.focus import FOCUSES, Scenario
-from corgi.sim.run import Options, _focused, run_seed
+from corgi.lab.sim.clients.machines import Machine
+from corgi.lab.sim.clients.transactions import TransactionalClient
+from corgi.lab.sim.faults import KINDS
+from corgi.lab.sim.focus import FOCUSES, Scenario
+from corgi.lab.sim.run import Options, _focused, run_seed
 from effort import CAMPAIGN
 
 pytestmark = pytest.mark.long

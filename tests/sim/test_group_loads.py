@@ -11,7 +11,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.records import encode_batch
 from corgi.broker.membership import loads
 from corgi.broker.membership.loads import NO_LOAD, GroupLoads
-from corgi.paxos.node_messages import GroupLoad
+from corgi.core.paxos.node_messages import GroupLoad
 
 pytestmark = pytest.mark.long
 

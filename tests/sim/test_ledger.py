@@ -10,12 +10,12 @@ from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_origin
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.broker.recovery.node_records import NO_GROUP, NodeRecord
-from corgi.paxos.messages import Accept, Accepted, Forward
-from corgi.sim.checks.disk_memory import DiskMemory
-from corgi.sim.checks.findings import Findings, Focus
-from corgi.sim.checks.ledger import Ledger
-from corgi.sim.process import Process
-from corgi.sim.world import World
+from corgi.core.paxos.messages import Accept, Accepted, Forward
+from corgi.lab.sim.checks.disk_memory import DiskMemory
+from corgi.lab.sim.checks.findings import Findings, Focus
+from corgi.lab.sim.checks.ledger import Ledger
+from corgi.lab.sim.process import Process
+from corgi.lab.sim.world import World
 
 A, B = NodeId(1), NodeId(2)
 G, SLOT, BALLOT = GroupId(0), Slot(1), Ballot(65537)

@@ -13,11 +13,11 @@ from corgi.base.command import CommandKind
 from corgi.base.ids import NodeId, Offset, Slot
 from corgi.base.levels import NEWEST
 from corgi.base.records import encode_batch
-from corgi.sim.checks.chunks import Chunks
-from corgi.sim.checks.log_starts import LogStarts
-from corgi.sim.world import WALL_AT_ZERO_MS
-from corgi.state.commands import encode_log_start, encode_partition_close, encode_partition_open
-from corgi.state.reclaim import encode_reclaim
+from corgi.core.state.commands import encode_log_start, encode_partition_close, encode_partition_open
+from corgi.core.state.reclaim import encode_reclaim
+from corgi.lab.sim.checks.chunks import Chunks
+from corgi.lab.sim.checks.log_starts import LogStarts
+from corgi.lab.sim.world import WALL_AT_ZERO_MS
 from corgi.wire.messages import DeleteRecords
 from state.state_values import TOPIC, Driver, batch
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from corgi.sim.loop import SimLoop
-from corgi.sim.world import World
+from corgi.lab.sim.loop import SimLoop
+from corgi.lab.sim.world import World
 
 
 class Bench:

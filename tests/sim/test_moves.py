@@ -15,11 +15,11 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import ballot_node
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.groups.group import ReplicaState
 from corgi.broker.membership.moves import ReplicaMover
+from corgi.broker.paxos_groups.group import ReplicaState
 from corgi.broker.recovery.identity import Identity
-from corgi.paxos.messages import Refuse
-from corgi.state.nodes import GroupPlacement, placement_change
+from corgi.core.paxos.messages import Refuse
+from corgi.core.state.nodes import GroupPlacement, placement_change
 from corgi.wire.node_messages import RemoveNode
 
 pytestmark = pytest.mark.long

@@ -3,10 +3,10 @@
 import pytest
 from tools.mutant_seeds import caught_by, recorded
 
-from corgi.sim.mutants import MUTANTS
-from corgi.sim.mutants.failover import FAILOVER_MUTANTS
-from corgi.sim.mutants.jobs import JOB_MUTANTS
-from corgi.sim.run import run_seed
+from corgi.lab.sim.mutants import MUTANTS
+from corgi.lab.sim.mutants.failover import FAILOVER_MUTANTS
+from corgi.lab.sim.mutants.jobs import JOB_MUTANTS
+from corgi.lab.sim.run import run_seed
 from effort import CAMPAIGN
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]

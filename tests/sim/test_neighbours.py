@@ -11,9 +11,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.node.node import Node
 from corgi.broker.peers.failure_detector import WATCH_S
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.process import Process
-from corgi.sim.world import World
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.process import Process
+from corgi.lab.sim.world import World
 from corgi.wire.node_messages import DrainNode, RemoveNode
 
 pytestmark = pytest.mark.long

@@ -3,8 +3,8 @@
 import pytest
 
 from corgi import Message
-from corgi.history.tally import Tally
-from corgi.sim.checks.job_outcomes import Evidence, Outcome, OutcomeLedger
+from corgi.lab.history.tally import Tally
+from corgi.lab.sim.checks.job_outcomes import Evidence, Outcome, OutcomeLedger
 
 DONE, DEAD, FORGOTTEN = Outcome("succeeded", b"r"), Outcome("dead"), Outcome("result_expired")
 

@@ -9,12 +9,12 @@ import pytest
 
 from corgi.client.admin.topics import Topics
 from corgi.client.publish.publishing import Publisher
-from corgi.history.model import History
-from corgi.sim.clients.context import RunContext
-from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.sessions import Connections
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.world import World
+from corgi.lab.history.model import History
+from corgi.lab.sim.clients.context import RunContext
+from corgi.lab.sim.clients.machines import Machine
+from corgi.lab.sim.clients.sessions import Connections
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 

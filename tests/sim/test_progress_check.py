@@ -6,10 +6,10 @@ import pytest
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.groups.proposals import Proposals
-from corgi.sim.checks.liveness import BOUND_S, Liveness
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.world import World
+from corgi.broker.paxos_groups.proposals import Proposals
+from corgi.lab.sim.checks.liveness import BOUND_S, Liveness
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.world import World
 
 GROUP = GroupId(0)
 START_S = 1.0

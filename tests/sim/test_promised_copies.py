@@ -13,8 +13,8 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.broker.membership.moves import ReplicaMover
-from corgi.paxos.node_messages import Announce
-from corgi.state.nodes import GroupPlacement, placement_change
+from corgi.core.paxos.node_messages import Announce
+from corgi.core.state.nodes import GroupPlacement, placement_change
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from corgi.history.model import (
+from corgi.lab.history.model import (
     AT_LEAST_ONCE,
     AT_MOST_ONCE,
     EXACTLY_ONCE,
@@ -18,8 +18,8 @@ from corgi.history.model import (
     UNKNOWN,
     Send,
 )
-from corgi.sim.checks.queue_traces import check_traces
-from corgi.sim.checks.queues import (
+from corgi.lab.sim.checks.queue_traces import check_traces
+from corgi.lab.sim.checks.queues import (
     DIED,
     HANDLER_ERROR,
     Handled,
@@ -32,7 +32,7 @@ from corgi.sim.checks.queues import (
     check_queues,
     stored_in,
 )
-from corgi.sim.checks.true_time import Periods, Span
+from corgi.lab.sim.checks.true_time import Periods, Span
 
 TERM = Term(1, 1)
 

@@ -7,15 +7,15 @@ import sys
 
 import pytest
 
-from corgi.sim.run import Options, run_seed
-from corgi.sim.world import World
+from corgi.lab.sim.run import Options, run_seed
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 
 SEED = 6
 # Enable every kind of client.
 GROUPS = Options(groups=True, transactions=True, classic=True, queues=True, short=True)
-PROGRAM = f"from corgi.sim.run import *; print(run_seed({SEED}, {GROUPS}).trace_hash)"
+PROGRAM = f"from corgi.lab.sim.run import *; print(run_seed({SEED}, {GROUPS}).trace_hash)"
 
 
 def hash_elsewhere(hash_seed: str) -> str:

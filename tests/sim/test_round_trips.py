@@ -15,15 +15,15 @@ from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.options import ClientOptions
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.history.model import History
-from corgi.sim.clients import machines
-from corgi.sim.clients.context import RunContext
-from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.sessions import Connections, SimSession
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.network import NetworkOptions
-from corgi.sim.world import World
-from corgi.state.coordinators import kept_in
+from corgi.core.state.coordinators import kept_in
+from corgi.lab.history.model import History
+from corgi.lab.sim.clients import machines
+from corgi.lab.sim.clients.context import RunContext
+from corgi.lab.sim.clients.machines import Machine
+from corgi.lab.sim.clients.sessions import Connections, SimSession
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.network import NetworkOptions
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 

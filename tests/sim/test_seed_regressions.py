@@ -13,23 +13,33 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot,
 from corgi.base.limits import IDLE_PAUSE_S
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.groups.known_sets import KnownSets
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.broker.paxos_groups.known_sets import KnownSets
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.node_records import NodeRecord
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.unsynced_votes import A_HOLE
 from corgi.broker.recovery.witness import Witness
-from corgi.log.record import NO_GROUP
-from corgi.paxos.leader import Candidate
-from corgi.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives, Learned, Promise, Recall, Remembered
-from corgi.paxos.node_messages import Heartbeat, Lead
-from corgi.paxos.quorum import Members
-from corgi.paxos.replica import Replica
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.world import SimClock, World
+from corgi.core.log.record import NO_GROUP
+from corgi.core.paxos.leader import Candidate
+from corgi.core.paxos.messages import (
+    Accept,
+    Accepted,
+    Commit,
+    Handover,
+    LeaderLives,
+    Learned,
+    Promise,
+    Recall,
+    Remembered,
+)
+from corgi.core.paxos.node_messages import Heartbeat, Lead
+from corgi.core.paxos.quorum import Members
+from corgi.core.paxos.replica import Replica
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.world import SimClock, World
 from idle_links import IdleLinks
 
 ME, LEADER, OTHER = NodeId(1), NodeId(2), NodeId(3)

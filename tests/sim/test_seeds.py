@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from corgi.sim.checks.catalog import OF_CLIENTS, OF_STEPS
-from corgi.sim.clients.queue_features import JOBS, ONCE, POLLS, TIMERS, draw_features
-from corgi.sim.faults import KINDS
-from corgi.sim.focus import FOCUSES
-from corgi.sim.report import explain
-from corgi.sim.run import OPERATIONS_PER_S, Options, run_seed, run_suite
-from corgi.sim.world import World
+from corgi.lab.sim.checks.catalog import OF_CLIENTS, OF_STEPS
+from corgi.lab.sim.clients.queue_features import JOBS, ONCE, POLLS, TIMERS, draw_features
+from corgi.lab.sim.faults import KINDS
+from corgi.lab.sim.focus import FOCUSES
+from corgi.lab.sim.report import explain
+from corgi.lab.sim.run import OPERATIONS_PER_S, Options, run_seed, run_suite
+from corgi.lab.sim.world import World
 from effort import CAMPAIGN
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]

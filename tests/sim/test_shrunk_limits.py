@@ -6,8 +6,8 @@ import pytest
 
 from corgi.broker.service import steps
 from corgi.broker.topics import compaction
-from corgi.sim import limits
-from corgi.state import settled, snapshot
+from corgi.core.state import settled, snapshot
+from corgi.lab.sim import limits
 
 pytestmark = pytest.mark.long
 
@@ -33,5 +33,5 @@ def test_a_limit_is_shrunk_in_importing_modules_and_restored(monkeypatch: pytest
 
 def test_another_constant_of_the_same_name_is_left_alone() -> None:
     before = settled.PIECE
-    with limits.shrunk({("state.snapshot", "PIECE"): 1}):
+    with limits.shrunk({("core.state.snapshot", "PIECE"): 1}):
         assert (1, before) == (snapshot.PIECE, settled.PIECE)

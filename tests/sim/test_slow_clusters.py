@@ -9,8 +9,8 @@ import pytest
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.election.leadership import RETURN_AFTER_S
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.world import World
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.world import World
 
 pytestmark = pytest.mark.long
 

@@ -7,7 +7,7 @@ import pytest
 
 import corgi
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
-from corgi.sim.network import Defect
+from corgi.lab.sim.network import Defect
 from waiting import eventually
 
 pytestmark = pytest.mark.long

@@ -17,13 +17,13 @@ from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.publish.publishing import Publisher
 from corgi.client.transport.requests import ask_for
-from corgi.history.model import History
-from corgi.log.spool import decode_file
-from corgi.sim.clients.context import RunContext
-from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.sessions import Connections
-from corgi.sim.cluster import CLUSTER, Cluster, ClusterOptions
-from corgi.sim.world import World
+from corgi.core.log.spool import decode_file
+from corgi.lab.history.model import History
+from corgi.lab.sim.clients.context import RunContext
+from corgi.lab.sim.clients.machines import Machine
+from corgi.lab.sim.clients.sessions import Connections
+from corgi.lab.sim.cluster import CLUSTER, Cluster, ClusterOptions
+from corgi.lab.sim.world import World
 from corgi.wire.spool_messages import Spool, SpoolReply
 
 pytestmark = pytest.mark.long

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from corgi.history import checks, pauses, registers, verdicts
-from corgi.sim import report
-from corgi.sim.checks import findings, ledger, messages, votes
-from corgi.sim.checks.ledger import Ledger
-from corgi.sim.checks.messages import MessageChecks
-from corgi.sim.checks.votes import Votes
-from corgi.sim.run import Options, run_seed
+from corgi.lab.history import checks, pauses, registers, verdicts
+from corgi.lab.sim import report
+from corgi.lab.sim.checks import findings, ledger, messages, votes
+from corgi.lab.sim.checks.ledger import Ledger
+from corgi.lab.sim.checks.messages import MessageChecks
+from corgi.lab.sim.checks.votes import Votes
+from corgi.lab.sim.run import Options, run_seed
 
 pytestmark = pytest.mark.long
 
@@ -31,7 +31,7 @@ def test_checkers_do_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     for owner, names in WATCHING:
         for name in names:
             monkeypatch.setattr(owner, name, lambda *_: None)
-    monkeypatch.setattr("corgi.sim.run.check_and_count", lambda _: [])
+    monkeypatch.setattr("corgi.lab.sim.run.check_and_count", lambda _: [])
     unwatched = run_seed(7, OPTIONS)
     assert watched.ok
     assert unwatched.trace_hash == watched.trace_hash

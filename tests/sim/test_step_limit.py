@@ -6,11 +6,11 @@ from itertools import count
 
 import pytest
 
-from corgi.sim import step_limit
-from corgi.sim.focus import FOCUSES, Scenario
-from corgi.sim.run import Options, run_seed
-from corgi.sim.step_limit import limiting_steps
-from corgi.sim.world import World
+from corgi.lab.sim import step_limit
+from corgi.lab.sim.focus import FOCUSES, Scenario
+from corgi.lab.sim.run import Options, run_seed
+from corgi.lab.sim.step_limit import limiting_steps
+from corgi.lab.sim.world import World
 
 
 @pytest.fixture(autouse=True)

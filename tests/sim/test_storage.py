@@ -14,13 +14,13 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position, Slot
 from corgi.base.ports import SnapshotName
 from corgi.base.records import encode_batch
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.recovery import snapshot_install as installs
 from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, SnapshotInstaller
 from corgi.broker.storage import segment_rewriting
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
-from corgi.paxos.node_messages import AskSnapshot, SnapshotPart
-from corgi.sim.snapshots import SimSnapshots
+from corgi.core.paxos.node_messages import AskSnapshot, SnapshotPart
+from corgi.lab.sim.snapshots import SimSnapshots
 from corgi.wire.messages import CreateTopic
 
 pytestmark = pytest.mark.long

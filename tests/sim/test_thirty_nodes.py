@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from corgi.sim.focus.growth import LOAD_MAX, Growth
-from corgi.sim.run import Options, run_seed
+from corgi.lab.sim.focus.growth import LOAD_MAX, Growth
+from corgi.lab.sim.run import Options, run_seed
 
 
 @pytest.mark.campaign

@@ -9,12 +9,12 @@ from check_support import Scene
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-from corgi.sim.checks import true_time
-from corgi.sim.checks.true_time import OUTAGE, WRONG_CLOCKS, Deadline, Error, Kind, Span, agreed_error
-from corgi.sim.clock_faults import YEAR_MS, ClockFaults
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.observer import Observer
-from corgi.sim.world import SimClock, World
+from corgi.lab.sim.checks import true_time
+from corgi.lab.sim.checks.true_time import OUTAGE, WRONG_CLOCKS, Deadline, Error, Kind, Span, agreed_error
+from corgi.lab.sim.clock_faults import YEAR_MS, ClockFaults
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.observer import Observer
+from corgi.lab.sim.world import SimClock, World
 
 ONE, TWO, THREE = map(NodeId, (1, 2, 3))
 

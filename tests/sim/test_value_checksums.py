@@ -9,7 +9,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
 from corgi.broker.service.fence import Unfenced
-from corgi.log.slots import NO_CHECKSUM
+from corgi.core.log.slots import NO_CHECKSUM
 
 pytestmark = pytest.mark.long
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.log.record import DATA_FROM, LogIdentity
-from corgi.paxos.messages import Accepted
-from corgi.paxos.node_messages import Heartbeat
-from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.disk import SECTOR, SimDisk, Write
-from corgi.sim.network import NetworkOptions, SimNetwork, Trouble
-from corgi.sim.world import SimClock, World
+from corgi.core.log.record import DATA_FROM, LogIdentity
+from corgi.core.paxos.messages import Accepted
+from corgi.core.paxos.node_messages import Heartbeat
+from corgi.lab.sim.cluster import Cluster, ClusterOptions
+from corgi.lab.sim.disk import SECTOR, SimDisk, Write
+from corgi.lab.sim.network import NetworkOptions, SimNetwork, Trouble
+from corgi.lab.sim.world import SimClock, World
 
 A, B = NodeId(1), NodeId(2)
 

@@ -9,7 +9,7 @@ from state_values import GROUPS, TOPIC, batch, data
 from corgi.base import levels
 from corgi.base.command import ANY_WRITER, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.ids import META, Ballot, NodeId, TopicId, make_origin
-from corgi.state.commands import (
+from corgi.core.state.commands import (
     encode_epoch,
     encode_feature_level,
     encode_log_start,
@@ -20,7 +20,7 @@ from corgi.state.commands import (
     guard_topic_absent,
     guard_topic_at,
 )
-from corgi.state.topics import TopicRecord, encode_topic_record
+from corgi.core.state.topics import TopicRecord, encode_topic_record
 
 
 def random_batch(random: Random, time_ms: int) -> bytes:

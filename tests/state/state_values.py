@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from corgi.base.batch import HEADER
 from corgi.base.command import CommandKind, encode_command, encode_data
 from corgi.base.ids import GroupId, NodeId, Origin, Slot, TopicId, make_origin
-from corgi.state.commands import encode_partition_open
-from corgi.state.machine import Machine, Outcome
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.machine import Machine, Outcome
 from timed_values import value_at
 
 TOPIC = TopicId(16)

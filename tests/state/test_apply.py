@@ -17,7 +17,7 @@ from corgi.base.command import (
 from corgi.base.errors import InvariantError
 from corgi.base.ids import CHECKPOINTS, EVENTS, META, SYSTEM_TOPIC_NAMES, Ballot, GroupId, NodeId, Slot, TopicId
 from corgi.base.limits import BATCH_BYTES_DEFAULT
-from corgi.state.commands import (
+from corgi.core.state.commands import (
     FLAG_ATOMIC,
     encode_epoch,
     encode_feature_level,
@@ -26,9 +26,9 @@ from corgi.state.commands import (
     encode_producers_expired,
     guard_leader_at,
 )
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.rules import MALFORMED, UNSUPPORTED
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.rules import MALFORMED, UNSUPPORTED
 
 DATA = CommandKind.DATA
 OPEN = CommandKind.PARTITION_OPEN

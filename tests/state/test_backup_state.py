@@ -8,12 +8,12 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_origin
 from corgi.base.records import encode_batch
-from corgi.state.backups import CUTS_MAX, NO_BACKUPS, Barrier, encode_barrier
-from corgi.state.commands import encode_partition_open
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state.backups import CUTS_MAX, NO_BACKUPS, Barrier, encode_barrier
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 
 FIRST, SECOND = (CommandKind.CUT, encode_barrier(7, second=False)), (CommandKind.CUT, encode_barrier(7, second=True))
 OPEN = (CommandKind.PARTITION_OPEN, encode_partition_open(FIRST_USER_TOPIC, [0], 1, {}))

@@ -16,11 +16,11 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.directory import Owner
 from corgi.base.ids import EVENTS, NodeId, make_origin
 from corgi.base.records import encode_placeholder
-from corgi.state import schedules
-from corgi.state.commands import encode_partition_close, guard_producer_at
-from corgi.state.data_records import DataRecordKind, data_record
-from corgi.state.producers import SEQUENCE_MASK
-from corgi.state.schedules import Deleted, Fired, Schedule
+from corgi.core.state import schedules
+from corgi.core.state.commands import encode_partition_close, guard_producer_at
+from corgi.core.state.data_records import DataRecordKind, data_record
+from corgi.core.state.producers import SEQUENCE_MASK
+from corgi.core.state.schedules import Deleted, Fired, Schedule
 
 GUARDS = [guard_producer_at(0, 0)]
 HOURLY = Schedule(TOPIC, "a", 0, "0 * * * *", "UTC", "once", b"12345", 100)

@@ -15,11 +15,11 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GROUPS
 from corgi.base.records import encode_batch
-from corgi.state import consumer_groups, cursors, settled, settled_sets
-from corgi.state.commands import CursorGuard, encode_log_start, encode_partition_close
-from corgi.state.cursors import CheckpointKey, CheckpointRecord, Cursor, CursorKey, Cursors, encode_checkpoint
-from corgi.state.settled import PIECE, Settled, ranges_of, settle
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state import consumer_groups, cursors, settled, settled_sets
+from corgi.core.state.commands import CursorGuard, encode_log_start, encode_partition_close
+from corgi.core.state.cursors import CheckpointKey, CheckpointRecord, Cursor, CursorKey, Cursors, encode_checkpoint
+from corgi.core.state.settled import PIECE, Settled, ranges_of, settle
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 KEY, SET = CursorKey("app", TOPIC, 0, 0), SettledKey("app", TOPIC, 0)
 pack = msgspec.msgpack.encode

@@ -7,8 +7,8 @@ import pytest
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.state.cluster_settings import available, check_cluster_settings, topic_defaults
-from corgi.state.nodes import Nodes, View, encode_changes, settings_change
+from corgi.core.state.cluster_settings import available, check_cluster_settings, topic_defaults
+from corgi.core.state.nodes import Nodes, View, encode_changes, settings_change
 
 STORED = {"retention_ms": "5", "transaction_timeout_max_ms": "7"}
 

@@ -9,7 +9,7 @@ from state_values import Driver, batch, data
 from corgi.base import errors
 from corgi.base.command import CommandKind, encode_command
 from corgi.base.ids import NodeId, make_origin
-from corgi.state.machine import Outcome
+from corgi.core.state.machine import Outcome
 
 DATA = CommandKind.DATA
 

@@ -15,8 +15,8 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, CRC_FRO
 from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.records import OpenBatch, decode_batch, encode_batch
-from corgi.state.commands import encode_log_start, encode_partition_close, encode_partition_open
-from corgi.state.compaction import (
+from corgi.core.state.commands import encode_log_start, encode_partition_close, encode_partition_open
+from corgi.core.state.compaction import (
     CHANGES_MAX,
     Compacted,
     NewestOffsets,
@@ -24,10 +24,10 @@ from corgi.state.compaction import (
     horizon_due,
     survivors,
 )
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine, Outcome
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine, Outcome
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 from timed_values import value_at
 
 CONFIG = {"cleanup": "compact", "delete_retention_ms": "1000"}

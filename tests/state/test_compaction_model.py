@@ -17,8 +17,8 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.base.records import decode_batch, encode_batch, restamped
-from corgi.state.commands import encode_log_start
-from corgi.state.compaction import Compacted, NewestOffsets, encode_compacted, horizon_due, outcomes, survivors
+from corgi.core.state.commands import encode_log_start
+from corgi.core.state.compaction import Compacted, NewestOffsets, encode_compacted, horizon_due, outcomes, survivors
 
 pytestmark = pytest.mark.long
 

@@ -7,16 +7,22 @@ import pytest
 from snapshot_support import joined, restore
 from state_values import TOPIC, Driver
 
-from corgi.backup.restore import prepare_state
-from corgi.backup.salvage import _make_sole_replica
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import NodeId
-from corgi.state.commands import CoordinatorTerm, Owner, encode_coordinator_term, encode_feature_level, encode_owner
-from corgi.state.coordinators import kept_in
-from corgi.state.fingerprint import fingerprint
-from corgi.state.snapshot import Capture
+from corgi.core.state.commands import (
+    CoordinatorTerm,
+    Owner,
+    encode_coordinator_term,
+    encode_feature_level,
+    encode_owner,
+)
+from corgi.core.state.coordinators import kept_in
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.snapshot import Capture
+from corgi.server.backup.restore import prepare_state
+from corgi.server.backup.salvage import _make_sole_replica
 
 HOMES = 4
 HOME = kept_in("billing", HOMES)

@@ -14,7 +14,7 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, GROUPS, Offset
-from corgi.state.commands import (
+from corgi.core.state.commands import (
     CursorGuard,
     Owner,
     encode_feature_level,
@@ -23,10 +23,10 @@ from corgi.state.commands import (
     guard_cursor_at,
     guard_group_at,
 )
-from corgi.state.consumer_groups import encode_group
-from corgi.state.cursors import CheckpointRecord, Cursor, CursorKey, Range, encode_checkpoint
-from corgi.state.fingerprint import fingerprint
-from corgi.state.snapshot import Capture
+from corgi.core.state.consumer_groups import encode_group
+from corgi.core.state.cursors import CheckpointRecord, Cursor, CursorKey, Range, encode_checkpoint
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.snapshot import Capture
 
 KEY = CursorKey("billing", TOPIC, 3, 0)
 

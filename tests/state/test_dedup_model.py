@@ -15,10 +15,10 @@ from state_values import TOPIC, batch
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.state import dedup
-from corgi.state.commands import encode_log_time
-from corgi.state.data_records import data_record
-from corgi.state.dedup import DedupEntry, Published
+from corgi.core.state import dedup
+from corgi.core.state.commands import encode_log_time
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import DedupEntry, Published
 
 pytestmark = pytest.mark.long
 

@@ -15,9 +15,9 @@ from corgi.base.command import CommandKind
 from corgi.base.directory import EMPTY, Directory, Edit, Owner, Removal, RuleRecord, TokenRecord, UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT
-from corgi.state import directory
-from corgi.state.commands import encode_feature_level
-from corgi.state.directory import Change, changed, encode_change, merged, sections
+from corgi.core.state import directory
+from corgi.core.state.commands import encode_feature_level
+from corgi.core.state.directory import Change, changed, encode_change, merged, sections
 
 NOW_MS = 1_000
 

@@ -11,16 +11,16 @@ from corgi.base import errors, levels, mirrors
 from corgi.base.command import CommandKind
 from corgi.base.job_state import GroupControls, JobEntry, Progress, Reclaimed
 from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.core.state import early_progress
+from corgi.core.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, encode_partition_open
+from corgi.core.state.copied_jobs import encode_copied_jobs
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.mirrored import encode_mirrored
+from corgi.core.state.settled import PIECE
+from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.snapshot import Capture
 from corgi.mirror.batches import empty_batch
-from corgi.state import early_progress
-from corgi.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, encode_partition_open
-from corgi.state.copied_jobs import encode_copied_jobs
-from corgi.state.cursors import CursorKey
-from corgi.state.fingerprint import fingerprint
-from corgi.state.mirrored import encode_mirrored
-from corgi.state.settled import PIECE
-from corgi.state.settlement_records import SettledKey
-from corgi.state.snapshot import Capture
 
 END = 3 * PIECE
 EDGES = [base + delta for base in range(0, END + 1, PIECE) for delta in (-2, -1, 0, 1, 2, 9) if 0 <= base + delta < END]

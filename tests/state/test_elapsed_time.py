@@ -7,11 +7,11 @@ from corgi.base import levels
 from corgi.base.command import ANY_WRITER, NO_WRITER, CommandKind, check_value, encode_command, encode_value, writer_of
 from corgi.base.ids import make_ballot, make_origin
 from corgi.base.limits import CLOCK_HOLD_S
-from corgi.state.commands import encode_epoch, encode_feature_level, encode_log_time
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state.commands import encode_epoch, encode_feature_level, encode_log_time
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 
 START_MS = 1_700_000_000_000
 YEAR_MS = 365 * 86_400_000

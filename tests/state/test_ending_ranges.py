@@ -14,11 +14,11 @@ from corgi.base.ids import CHECKPOINTS
 from corgi.base.job_state import JobEntry, Progress
 from corgi.base.records import encode_batch
 from corgi.base.settlements import Cause
-from corgi.state import ending_ranges, job_changes, job_endings
-from corgi.state.commands import encode_feature_level, encode_log_start, guard_producer_at
-from corgi.state.copied_jobs import encode_copied_jobs
-from corgi.state.ending_ranges import ENTRIES_MAX, MARKS, NO_ENDINGS, EndingRanges, Reason, with_entries
-from corgi.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
+from corgi.core.state import ending_ranges, job_changes, job_endings
+from corgi.core.state.commands import encode_feature_level, encode_log_start, guard_producer_at
+from corgi.core.state.copied_jobs import encode_copied_jobs
+from corgi.core.state.ending_ranges import ENTRIES_MAX, MARKS, NO_ENDINGS, EndingRanges, Reason, with_entries
+from corgi.core.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
 
 SIZE = 60
 OPEN = None

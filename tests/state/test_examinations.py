@@ -9,8 +9,8 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.records import encode_batch
 from corgi.base.settlements import Cause
-from corgi.state.settled import PIECE
-from corgi.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
+from corgi.core.state.settled import PIECE
+from corgi.core.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
 
 
 class FilteredQueue(RestartingDriver):

@@ -13,18 +13,18 @@ from corgi.base.job_state import CopiedSchedule, DedupRows, GroupControls, JobEn
 from corgi.base.mirrors import MirrorEntry
 from corgi.base.queue_controls import Controls
 from corgi.base.records import encode_batch
+from corgi.core.state import dedup, packed_table, retry_table, schedules, settled_sets, timers
+from corgi.core.state.commands import encode_feature_level, encode_partition_open
+from corgi.core.state.copied_jobs import copied_set, encode_copied_jobs
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.job_changes import set_changes
+from corgi.core.state.mirror_state import MirrorState
+from corgi.core.state.mirrored import encode_mirrored
+from corgi.core.state.packed_table import PackedTable
+from corgi.core.state.settled import PIECE, Settled, ranges_of, settle
+from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.snapshot import Capture
 from corgi.mirror.batches import empty_batch
-from corgi.state import dedup, packed_table, retry_table, schedules, settled_sets, timers
-from corgi.state.commands import encode_feature_level, encode_partition_open
-from corgi.state.copied_jobs import copied_set, encode_copied_jobs
-from corgi.state.fingerprint import fingerprint
-from corgi.state.job_changes import set_changes
-from corgi.state.mirror_state import MirrorState
-from corgi.state.mirrored import encode_mirrored
-from corgi.state.packed_table import PackedTable
-from corgi.state.settled import PIECE, Settled, ranges_of, settle
-from corgi.state.settlement_records import SettledKey, Settlement
-from corgi.state.snapshot import Capture
 
 END = 4 * PIECE
 EDGES = [base + delta for base in range(0, END + 1, PIECE) for delta in (-2, -1, 0, 1, 9) if 0 <= base + delta < END]
@@ -67,7 +67,7 @@ def ranges_merged(settled):
 def test_any_set_becomes_the_source_and_then_follows_it(unrelated, steps):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry_table, "PAGE_ENTRIES", 2)
-        patch.setattr("corgi.state.job_changes.ROWS_MAX", 3)
+        patch.setattr("corgi.core.state.job_changes.ROWS_MAX", 3)
         target, old = after(Settled(), unrelated), None
         for history in steps:
             new = after(old or Settled(), history)

@@ -11,11 +11,11 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import read_batch
-from corgi.state import retry_table, settled
-from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, Try, ranges_of, settle
-from corgi.state.settled_sets import SettledSets
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement, stored_form
+from corgi.core.state import retry_table, settled
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Settled, Try, ranges_of, settle
+from corgi.core.state.settled_sets import SettledSets
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement, stored_form
 from effort import cases
 
 END = 60

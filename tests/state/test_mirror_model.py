@@ -16,9 +16,9 @@ from corgi.base.batch import HEADER
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry
-from corgi.state.commands import encode_partition_open
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.mirrored import encode_mirrored
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.mirrored import encode_mirrored
 
 pytestmark = pytest.mark.long
 

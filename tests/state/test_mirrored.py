@@ -17,12 +17,12 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, MirrorReport
 from corgi.broker.topics.retention import due
-from corgi.state.commands import Owner, encode_feature_level, encode_owner, encode_partition_open
-from corgi.state.cursors import CursorKey, encode_checkpoint
-from corgi.state.fingerprint import fingerprint
-from corgi.state.index import PartitionLog
-from corgi.state.mirrored import encode_mirrored, holds_batches
-from corgi.state.snapshot import Capture
+from corgi.core.state.commands import Owner, encode_feature_level, encode_owner, encode_partition_open
+from corgi.core.state.cursors import CursorKey, encode_checkpoint
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.mirrored import encode_mirrored, holds_batches
+from corgi.core.state.snapshot import Capture
 
 KEY = CursorKey("g", TOPIC, 0, 0)
 

@@ -8,8 +8,8 @@ from chunked_log import ChunkedLog
 from corgi.base import errors
 from corgi.base.command import CommandKind
 from corgi.base.objects import CHUNK_AT, object_slot
-from corgi.state.offloading import Offloaded, OwnershipChange, encode_change, encode_offloaded
-from corgi.state.store_ownership import Ownership
+from corgi.core.state.offloading import Offloaded, OwnershipChange, encode_change, encode_offloaded
+from corgi.core.state.store_ownership import Ownership
 
 PREFIX = "cluster/first"
 

@@ -5,13 +5,13 @@ from functools import reduce
 import msgspec
 import pytest
 
-from corgi.auth.credentials import ITERATIONS_MIN, PLAIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation, credential_of
-from corgi.auth.policy import Policy
-from corgi.auth.security import OPEN
 from corgi.base import levels
+from corgi.base.auth.credentials import ITERATIONS_MIN, PLAIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation, credential_of
+from corgi.base.auth.policy import Policy
+from corgi.base.auth.security import OPEN
 from corgi.base.directory import EMPTY, Directory, Edit
 from corgi.base.errors import CorgiError
-from corgi.state.directory import Change, changed, merged, sections
+from corgi.core.state.directory import Change, changed, merged, sections
 
 
 def credential(password, mechanism=SCRAM_SHA_256, salt=b"salt"):

@@ -13,8 +13,8 @@ from transaction_commands import PID, begin, code, end
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
-from corgi.state import transactions
-from corgi.state.commands import (
+from corgi.core.state import transactions
+from corgi.core.state.commands import (
     CursorGuard,
     Owner,
     encode_owner,
@@ -22,8 +22,8 @@ from corgi.state.commands import (
     guard_cursor_at,
     guard_producer_at,
 )
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.transaction_rules import StagedCheckpoint
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.transaction_rules import StagedCheckpoint
 
 KEY = CursorKey("app", TOPIC, 0, 0)
 NATIVE = StagedCheckpoint(*KEY, 0, "", -1, 0)

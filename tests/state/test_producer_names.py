@@ -10,13 +10,13 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import EVENTS, GroupId
 from corgi.base.records import encode_batch
-from corgi.state import producer_names
-from corgi.state.commands import encode_feature_level, guard_producer_at
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.producer_names import encode_name, key_of
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state import producer_names
+from corgi.core.state.commands import encode_feature_level, guard_producer_at
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.producer_names import encode_name, key_of
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 
 
 class Names(Driver):

@@ -11,7 +11,7 @@ from state_values import Driver, batch
 
 from corgi.base import errors
 from corgi.base.command import CommandKind
-from corgi.state.commands import encode_producers_expired
+from corgi.core.state.commands import encode_producers_expired
 
 GAP = (errors.OUT_OF_ORDER_SEQUENCE, -1)
 FENCED = (errors.PRODUCER_FENCED, -1)

@@ -11,10 +11,10 @@ from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
-from corgi.state.commands import encode_log_start, encode_partition_open
-from corgi.state.reclaim import Rewrite, SettledByAll, encode_reclaim
-from corgi.state.settled import PIECE, Settled, settle
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.commands import encode_log_start, encode_partition_open
+from corgi.core.state.reclaim import Rewrite, SettledByAll, encode_reclaim
+from corgi.core.state.settled import PIECE, Settled, settle
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 
 class Partition(RestartingDriver):

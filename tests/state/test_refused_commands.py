@@ -21,25 +21,25 @@ from corgi.base.ids import AUDIT_NAME, CHECKPOINTS, DELAY, META, TRANSACTIONS, O
 from corgi.base.job_state import RETRY, JobEntry, Retries
 from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.base.records import encode_batch
+from corgi.core.state import directory, settled, settlement_records, timers, topics, transaction_records
+from corgi.core.state.catalog import Catalog, Update
+from corgi.core.state.commands import GuardKind, encode_feature_level, encode_partition_open, guard_timers_at
+from corgi.core.state.compaction import Compacted, apply_compacted, encode_compacted
+from corgi.core.state.copied_jobs import apply_copied_jobs, copied_set, encode_copied_jobs
+from corgi.core.state.cursors import inspect_checkpoint
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.mirrored import encode_mirrored
+from corgi.core.state.offloading import apply_offloaded, apply_ownership
+from corgi.core.state.packed_table import BucketRun, PackedTable
+from corgi.core.state.rules import apply_atomic, apply_rule
+from corgi.core.state.settings import check_copy_change, check_mirror_change
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_sections import SectionKind
+from corgi.core.state.spooled import apply_spooled
+from corgi.core.state.topics import TopicRecord, encode_topic_record
+from corgi.core.state.trace_notes import read_history
+from corgi.core.state.transaction_rules import encode_transaction_open
 from corgi.mirror.batches import empty_batch
-from corgi.state import directory, settled, settlement_records, timers, topics, transaction_records
-from corgi.state.catalog import Catalog, Update
-from corgi.state.commands import GuardKind, encode_feature_level, encode_partition_open, guard_timers_at
-from corgi.state.compaction import Compacted, apply_compacted, encode_compacted
-from corgi.state.copied_jobs import apply_copied_jobs, copied_set, encode_copied_jobs
-from corgi.state.cursors import inspect_checkpoint
-from corgi.state.fingerprint import fingerprint
-from corgi.state.mirrored import encode_mirrored
-from corgi.state.offloading import apply_offloaded, apply_ownership
-from corgi.state.packed_table import BucketRun, PackedTable
-from corgi.state.rules import apply_atomic, apply_rule
-from corgi.state.settings import check_copy_change, check_mirror_change
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_sections import SectionKind
-from corgi.state.spooled import apply_spooled
-from corgi.state.topics import TopicRecord, encode_topic_record
-from corgi.state.trace_notes import read_history
-from corgi.state.transaction_rules import encode_transaction_open
 
 # Nothing, a reserved type code, the wrong type, a truncated array, and text that is not UTF-8.
 UNDECODABLE = [b"", b"\xc1", b"\xa1x", b"\x93\x01", b"\x92\xa1\xff\x01"]

@@ -15,8 +15,8 @@ from state_values import GROUPS
 
 from corgi.base.command import encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_origin
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine, Outcome
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine, Outcome
 
 pytestmark = pytest.mark.long
 

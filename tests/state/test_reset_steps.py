@@ -4,12 +4,11 @@ import pytest
 from state_values import GROUPS, TOPIC
 from transaction_commands import KEY, code, owned
 
-from corgi.backup.old_clients import fence_old_clients
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.broker.consumers.records import StoredReset, encode_record
-from corgi.state import settled_sets
-from corgi.state.commands import (
+from corgi.core.state import settled_sets
+from corgi.core.state.commands import (
     CoordinatorTerm,
     Owner,
     encode_coordinator_term,
@@ -17,15 +16,16 @@ from corgi.state.commands import (
     encode_owner,
     encode_partition_close,
 )
-from corgi.state.consumer_groups import StoredGroup, reset_key
-from corgi.state.cursors import CheckpointRecord, encode_checkpoint, read_checkpoint
-from corgi.state.data_records import data_record
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.reset_steps import ResetStep
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state.consumer_groups import StoredGroup, reset_key
+from corgi.core.state.cursors import CheckpointRecord, encode_checkpoint, read_checkpoint
+from corgi.core.state.data_records import data_record
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.reset_steps import ResetStep
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
+from corgi.server.backup.old_clients import fence_old_clients
 
 SET = SettledKey(*KEY[:3])
 TERM = CoordinatorTerm(GROUPS, 0, 1, 1)

@@ -14,7 +14,7 @@ from transaction_commands import KEY, PID, begin, checkpoint, code, end, owned
 
 from corgi.base.command import CommandKind, encode_value
 from corgi.base.ids import CHECKPOINTS, GROUPS, TRANSACTIONS, Offset, Slot
-from corgi.state.commands import (
+from corgi.core.state.commands import (
     Owner,
     encode_log_start,
     encode_owner,
@@ -22,13 +22,13 @@ from corgi.state.commands import (
     encode_partition_open,
     encode_producers_expired,
 )
-from corgi.state.consumer_groups import encode_group
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.transaction_records import encode_record
-from corgi.state.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
+from corgi.core.state.consumer_groups import encode_group
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.transaction_records import encode_record
+from corgi.core.state.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
 
 pytestmark = pytest.mark.long
 

@@ -10,12 +10,12 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import META
 from corgi.base.records import encode_batch, restamped
-from corgi.state.commands import encode_producers_expired
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
-from corgi.state.spooled import HOLES_MAX
+from corgi.core.state.commands import encode_producers_expired
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.spooled import HOLES_MAX
 
 PRODUCER = 7
 

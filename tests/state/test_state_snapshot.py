@@ -15,12 +15,12 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
-from corgi.state.blocks import BLOCK_BATCHES
-from corgi.state.commands import encode_feature_level, encode_log_start
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_sections import SectionKind
+from corgi.core.state.blocks import BLOCK_BATCHES
+from corgi.core.state.commands import encode_feature_level, encode_log_start
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_sections import SectionKind
 
 pytestmark = pytest.mark.long
 

@@ -4,7 +4,7 @@ import pytest
 from state_treatments import STATE_TREATMENTS
 
 from corgi.base.ids import GroupId
-from corgi.state.machine import Machine
+from corgi.core.state.machine import Machine
 
 
 def fields_of(kind: type) -> set[str]:

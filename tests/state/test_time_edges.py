@@ -11,11 +11,11 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
-from corgi.state.commands import encode_log_time
-from corgi.state.dedup import DedupEntry, DedupIds
-from corgi.state.retry_table import NO_RETRIES, Try, is_member
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.state.timeline import MARK_MS, MARKS_MAX, Timeline
+from corgi.core.state.commands import encode_log_time
+from corgi.core.state.dedup import DedupEntry, DedupIds
+from corgi.core.state.retry_table import NO_RETRIES, Try, is_member
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.timeline import MARK_MS, MARKS_MAX, Timeline
 
 DAY_MS = 86_400_000
 HOLD_MS = int(CLOCK_HOLD_S * 1000)

@@ -12,20 +12,20 @@ from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import CLOCK_STEP_MS, LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 from corgi.base.records import encode_batch, encode_placeholder, read_batch
-from corgi.state import dedup
-from corgi.state import timers as module
-from corgi.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
-from corgi.state.data_records import data_record
-from corgi.state.dedup import DedupEntry
-from corgi.state.fingerprint import fingerprint
-from corgi.state.legacy_log_time import set_time_back
-from corgi.state.machine import Machine
-from corgi.state.retry_horizon import TICK_MS, TICKS
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
-from corgi.state.snapshot_sections import SectionKind
-from corgi.state.timer_table import Timer
-from corgi.state.timers import encode_ended, encode_timer, message_of
+from corgi.core.state import dedup
+from corgi.core.state import timers as module
+from corgi.core.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import DedupEntry
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.legacy_log_time import set_time_back
+from corgi.core.state.machine import Machine
+from corgi.core.state.retry_horizon import TICK_MS, TICKS
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshot_sections import SectionKind
+from corgi.core.state.timer_table import Timer
+from corgi.core.state.timers import encode_ended, encode_timer, message_of
 from whole_node import lines
 
 pytestmark = pytest.mark.long

@@ -24,9 +24,9 @@ from corgi.base.limits import (
 )
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.base.topic_settings import DEFAULTS, TABLE, ParsedSettings
-from corgi.state import settings
-from corgi.state.index import PartitionLog
-from corgi.state.topics import Topic
+from corgi.core.state import settings
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.topics import Topic
 
 INT64_MAX = 2**63 - 1
 QUEUES = {"queues": "true"}

@@ -17,13 +17,13 @@ from corgi.base.ids import EVENTS, META, GroupId, Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
-from corgi.state.commands import guard_topic_absent, guard_topic_at
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Outcome
-from corgi.state.rules import MALFORMED, UNSUPPORTED
-from corgi.state.settings import check_settings
-from corgi.state.snapshot import Capture
-from corgi.state.topics import Topic, TopicRecord, Topics, default_anchor, encode_topic_record
+from corgi.core.state.commands import guard_topic_absent, guard_topic_at
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Outcome
+from corgi.core.state.rules import MALFORMED, UNSUPPORTED
+from corgi.core.state.settings import check_settings
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.topics import Topic, TopicRecord, Topics, default_anchor, encode_topic_record
 
 DATA = CommandKind.DATA
 

@@ -13,12 +13,12 @@ from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
-from corgi.state import transaction_records, transaction_rules, transactions
-from corgi.state.commands import encode_partition_close, encode_producers_expired
-from corgi.state.cursors import CursorKey
-from corgi.state.partition_transactions import Aborted, PartitionTransactions
-from corgi.state.transaction_records import NAME_BYTES_MAX, TransactionRecords, encode_record
-from corgi.state.transaction_rules import StagedCheckpoint, control_batch, encode_marker
+from corgi.core.state import transaction_records, transaction_rules, transactions
+from corgi.core.state.commands import encode_partition_close, encode_producers_expired
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.partition_transactions import Aborted, PartitionTransactions
+from corgi.core.state.transaction_records import NAME_BYTES_MAX, TransactionRecords, encode_record
+from corgi.core.state.transaction_rules import StagedCheckpoint, control_batch, encode_marker
 
 
 def staged(partition: int = 0, group: str = "app") -> StagedCheckpoint:

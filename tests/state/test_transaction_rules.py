@@ -16,7 +16,7 @@ from corgi.base.batch import parse_header
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, Offset, TopicId
 from corgi.base.records import decode_batch
-from corgi.state.commands import (
+from corgi.core.state.commands import (
     Owner,
     encode_feature_level,
     encode_log_start,
@@ -26,13 +26,13 @@ from corgi.state.commands import (
     guard_producer_at,
     guard_record_at,
 )
-from corgi.state.cursors import CheckpointRecord, encode_checkpoint
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.partition_transactions import Aborted
-from corgi.state.snapshot import Capture
-from corgi.state.transaction_records import encode_record
-from corgi.state.transaction_rules import (
+from corgi.core.state.cursors import CheckpointRecord, encode_checkpoint
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.partition_transactions import Aborted
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.transaction_records import encode_record
+from corgi.core.state.transaction_rules import (
     StagedCheckpoint,
     control_batch,
     encode_marker,

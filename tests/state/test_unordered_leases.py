@@ -8,8 +8,8 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.records import encode_batch
-from corgi.state.retry_table import UNORDERED
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.retry_table import UNORDERED
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 
 def settle(queue, **fields):

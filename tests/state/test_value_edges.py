@@ -11,7 +11,7 @@ from corgi.base import levels
 from corgi.base.command import FENCE, FLAG_FENCED, CommandKind, encode_command
 from corgi.base.ids import make_ballot
 from corgi.base.replica_sets import ReplicaSet, encode_change
-from corgi.state.commands import FLAG_ATOMIC, encode_epoch, encode_log_start
+from corgi.core.state.commands import FLAG_ATOMIC, encode_epoch, encode_log_start
 
 BALLOT = make_ballot(2, 1)
 

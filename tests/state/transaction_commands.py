@@ -6,12 +6,12 @@ from state_values import TOPIC, Driver, batch
 
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER
-from corgi.state.commands import (
+from corgi.core.state.commands import (
     Owner,
     encode_owner,
 )
-from corgi.state.cursors import CursorKey
-from corgi.state.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
 
 PID = 700
 KEY = CursorKey("billing", TOPIC, 3, 0)

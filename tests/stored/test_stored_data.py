@@ -11,11 +11,11 @@ from contextlib import asynccontextmanager, closing, contextmanager
 import pytest
 
 import corgi
-from corgi.backup.source import resume_restored
 from corgi.base import levels
 from corgi.cli.main import main
 from corgi.server import config
 from corgi.server.assemble import Mode, assemble, open_folder
+from corgi.server.backup.source import resume_restored
 from corgi.server.local import IDENTITY_FILE
 from process_cluster import ProcessCluster
 from stored import contents

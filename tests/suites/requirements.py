@@ -96,7 +96,7 @@ def _is_privileged() -> bool:
 
 
 def _open_ring() -> None:
-    from corgi.runtime.uring import SyncRing
+    from corgi.server.runtime.uring import SyncRing
 
     SyncRing().close()
 
@@ -114,7 +114,7 @@ def _counts_dirty_pages() -> bool:
 
 def _has_tap_devices() -> bool:
     from corgi.base.errors import CorgiError
-    from corgi.chaos.namespaces import Namespaces
+    from corgi.lab.chaos.namespaces import Namespaces
 
     try:
         Namespaces(1).close()

@@ -11,7 +11,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from corgi.tls import certificates as x
+from corgi.wire.tls import certificates as x
 
 HOUR = timedelta(hours=1)
 

@@ -23,15 +23,15 @@ from corgi.client.transport.encryption import Encryption
 from corgi.gateway import serving
 from corgi.gateway.https import Https
 from corgi.gateway.options import GatewayOptions
-from corgi.runtime.tls import NodeTls
 from corgi.server.assemble import Mode, check_certificate, open_folder
 from corgi.server.config import check
-from corgi.tls import contexts
-from corgi.tls.certificates import Authority
-from corgi.tls.contexts import REST_MAX_S, Reloading, accepting_context, dialling_context
-from corgi.tls.layer import certificate_name
-from corgi.tls.options import TlsOptions
-from corgi.tls.verification import handshake
+from corgi.server.runtime.tls import NodeTls
+from corgi.wire.tls import contexts
+from corgi.wire.tls.certificates import Authority
+from corgi.wire.tls.contexts import REST_MAX_S, Reloading, accepting_context, dialling_context
+from corgi.wire.tls.layer import certificate_name
+from corgi.wire.tls.options import TlsOptions
+from corgi.wire.tls.verification import handshake
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -196,7 +196,7 @@ async def test_hung_certificate_files_do_not_block_the_loop(tmp_path: Path, monk
         answers.wait(PATIENCE_S)
         return []
 
-    monkeypatch.setattr("corgi.runtime.tls.CHECK_S", 0.001)
+    monkeypatch.setattr("corgi.server.runtime.tls.CHECK_S", 0.001)
     monkeypatch.setattr(tls._files, "_read_versions", hang)
     tls.start()
     await eventually(lambda: readers and tls._files_hang)

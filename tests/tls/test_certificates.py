@@ -15,12 +15,12 @@ from tls_world import CLUSTER, HOST, make_authority
 from corgi.base.errors import CorgiError
 from corgi.base.node_names import default_name
 from corgi.cli.main import main
-from corgi.runtime.handshake_queue import HandshakeQueue
-from corgi.runtime.sweep import ITEMS_PER_ITERATION, sweep
 from corgi.server.config import check
 from corgi.server.provisioning import parse_invitation
-from corgi.tls.contexts import dialling_context
-from corgi.tls.identity import Identity, load_identity
+from corgi.server.runtime.handshake_queue import HandshakeQueue
+from corgi.server.runtime.sweep import ITEMS_PER_ITERATION, sweep
+from corgi.wire.tls.contexts import dialling_context
+from corgi.wire.tls.identity import Identity, load_identity
 from waiting import eventually
 
 

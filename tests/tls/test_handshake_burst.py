@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.bench.tls import TlsCluster, handshake_burst
+from corgi.lab.bench.tls import TlsCluster, handshake_burst
 from process_cluster import patient_options
 
 pytestmark = pytest.mark.long

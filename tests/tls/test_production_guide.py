@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.runtime.folder import LOCK
+from corgi.server.runtime.folder import LOCK
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("root", "ip")]
 

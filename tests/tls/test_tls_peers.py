@@ -18,13 +18,13 @@ from corgi.base.errors import CorgiError
 from corgi.broker.node.probes import unsafe_to_stop_reasons
 from corgi.cli.main import main
 from corgi.client.admin.tls_report import MODES, check_tls
-from corgi.runtime import tls
-from corgi.runtime.folder import joined
 from corgi.server.join_request import send_join
 from corgi.server.local import wait_for_moves
-from corgi.tls.certificates import Authority, name_of, read_certificates
-from corgi.tls.options import TlsOptions
+from corgi.server.runtime import tls
+from corgi.server.runtime.folder import joined
 from corgi.wire.node_messages import JoinCluster
+from corgi.wire.tls.certificates import Authority, name_of, read_certificates
+from corgi.wire.tls.options import TlsOptions
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

@@ -18,14 +18,14 @@ import corgi
 from corgi.base.address import parse_address
 from corgi.base.limits import KIB, MIB
 from corgi.client.admin.health import check_health
-from corgi.runtime import listening, net, tls
-from corgi.runtime.platform import raise_file_limit
 from corgi.server.metrics import MetricsServer
+from corgi.server.runtime import listening, net, tls
+from corgi.server.runtime.platform import raise_file_limit
 from corgi.server.samples import samples
-from corgi.tls.contexts import dialling_context
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import Status
 from corgi.wire.receiver import Scratch
+from corgi.wire.tls.contexts import dialling_context
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -150,7 +150,7 @@ async def test_a_thousand_slow_strangers_use_bounded_memory_and_block_nobody(
     tmp_path: Path, port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for deadline in ("tls.HANDSHAKE_S", "tls.BACKLOG_S", "net.HELLO_S", "kafka.LOGIN_S"):  # a busy machine is slow
-        monkeypatch.setattr(f"corgi.runtime.{deadline}", 600.0)
+        monkeypatch.setattr(f"corgi.server.runtime.{deadline}", 600.0)
     raise_file_limit()
     async with tls_cluster(tmp_path, 1, kafka_listen=...) as cluster:
         driver, half = cluster.drivers[1], client_hello(cluster.context(None))[:100]

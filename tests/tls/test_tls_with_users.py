@@ -24,9 +24,9 @@ from corgi.client.transport.renewal_claims import claim_renewal
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
 from corgi.integration import resolve
-from corgi.runtime.certificate_times import certificate_times
 from corgi.server.cluster_folder import _new_authority
-from corgi.tls import certificates as x
+from corgi.server.runtime.certificate_times import certificate_times
+from corgi.wire.tls import certificates as x
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -165,7 +165,7 @@ async def test_closed_connections_leave_no_cycles_in_the_node(secured: Secured) 
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
-    assert not {kind for kind in kinds if kind.startswith(("corgi.runtime", "corgi.broker", "corgi.kafka"))}
+    assert not {kind for kind in kinds if kind.startswith(("corgi.server.runtime", "corgi.broker"))}
 
 
 @pytest.mark.parametrize("login", ["password", "certificate", "token"])

@@ -17,10 +17,10 @@ from corgi.base import levels
 from corgi.client.admin.stop_check import check_stop
 from corgi.client.admin.tls_report import summarise
 from corgi.client.admin.trust import distrust
-from corgi.tls.certificates import VALID, Authority, certificate_text
-from corgi.tls.identity import Identity, load_identity
-from corgi.tls.verification import handshake
 from corgi.wire.messages import StatusReply
+from corgi.wire.tls.certificates import VALID, Authority, certificate_text
+from corgi.wire.tls.identity import Identity, load_identity
+from corgi.wire.tls.verification import handshake
 from corgi.wire.tls_messages import DescribeTlsReply
 
 pytestmark = pytest.mark.long

@@ -15,10 +15,8 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.node_names import default_name, invited_name
 from corgi.client.corgi import Connecting
-from corgi.paxos.catalog import PEER_VERSION
-from corgi.paxos.node_messages import PeerHello
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import IDENTITY, Folder
+from corgi.core.paxos.catalog import PEER_VERSION
+from corgi.core.paxos.node_messages import PeerHello
 from corgi.server.assemble import Mode, assemble, open_folder, peer_addresses
 from corgi.server.cluster_folder import ClusterFolder
 from corgi.server.config import ServerConfig, check
@@ -26,11 +24,13 @@ from corgi.server.joining import join, remembered
 from corgi.server.machine_files import Site, write_files
 from corgi.server.ports import reserve_free
 from corgi.server.provisioning import certify_cluster
-from corgi.tls.contexts import dialling_context
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import IDENTITY, Folder
 from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
 from corgi.wire.receiver import Receiver, Scratch
+from corgi.wire.tls.contexts import dialling_context
 from process_cluster import SUSPICION_MS
 from waiting import PATIENCE_S, eventually
 

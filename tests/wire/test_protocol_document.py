@@ -18,10 +18,10 @@ from corgi.base.records import decode_batch, encode_batch
 from corgi.base.topic_settings import PUBLIC
 from corgi.broker.messages import fetch
 from corgi.broker.service import bounds
-from corgi.delivery import limits as delivery_limits
-from corgi.paxos.catalog import PEER_TYPES
-from corgi.runtime import net
-from corgi.state.settings import check_settings
+from corgi.core.delivery import limits as delivery_limits
+from corgi.core.paxos.catalog import PEER_TYPES
+from corgi.core.state.settings import check_settings
+from corgi.server.runtime import net
 from corgi.wire import delay_messages as d
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m

@@ -17,11 +17,11 @@ from corgi.base import levels
 from corgi.base.errors import BY_CODE
 from corgi.base.formatting import format_bytes
 from corgi.base.topic_settings import PUBLIC
+from corgi.broker.kafka.topic_keys import CORGI_KEYS, FORMER_KEYS, KAFKA_KEYS, Applied, Treatment
 from corgi.broker.node.limit_table import LIMITS
 from corgi.cli.main import COMMANDS, build
 from corgi.client.core.options import ClientOptions
 from corgi.client.transport.shell import Shell
-from corgi.kafka.topic_keys import CORGI_KEYS, FORMER_KEYS, KAFKA_KEYS, Applied, Treatment
 from corgi.server.config import NESTED, ServerConfig
 from corgi.server.config_keys import describe_keys
 from corgi.server.metric_catalog import SECTIONS

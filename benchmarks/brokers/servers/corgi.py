@@ -9,9 +9,9 @@ from typing import ClassVar
 from benchmarks.brokers.cluster import KAFKA_TESTS, TESTS, Cluster, Way
 
 import corgi
-from corgi.bench.tls import TlsCluster
-from corgi.chaos.health import wait_healthy
 from corgi.client.corgi import connect
+from corgi.lab.bench.tls import TlsCluster
+from corgi.lab.chaos.health import wait_healthy
 from corgi.server.local import LocalCluster, LocalOptions
 
 HEALTHY_S = 60.0

@@ -44,8 +44,8 @@ class Progress(_Item, frozen=True, tag=1):
     ``examined`` is that of the group's filter, or -1 to keep it. It is not stored below level 8.
 
     From level 9 on, ``unstarted`` says whether the group still awaits its first consumer, or is None to keep that.
-    ``endings`` has the first offset and the three fields of each mark of ``state/ending_ranges``, in order. The last
-    one holds up to ``endings_end``.
+    ``endings`` has the first offset and the three fields of each mark of ``core/state/ending_ranges``, in order. The
+    last one holds up to ``endings_end``.
     """
 
     group: _Name

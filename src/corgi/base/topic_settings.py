@@ -1,7 +1,7 @@
 """The table of topic settings, which is also their parsed form: ``ParsedSettings`` has one attribute for each.
 
 Settings are text on the wire and on disk, where they are called a topic's ``config``. The table drives their
-validation and feature levels (``state/settings``), Kafka's keys, the SDK's ``TopicSettings`` and the reference.
+validation and feature levels (``core/state/settings``), Kafka's keys, the SDK's ``TopicSettings`` and the reference.
 
 Invariant: parsing never fails, and the same text always gives the same value, because old logs are applied again.
 """

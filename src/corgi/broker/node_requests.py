@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles

@@ -29,7 +29,7 @@ from corgi.base.limits import (
     VALUE_BYTES_MAX,
     WINDOW_SLOTS,
 )
-from corgi.paxos.learner import FAR_SLOTS
+from corgi.core.paxos.learner import FAR_SLOTS
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,8 +20,8 @@ from corgi.cli.progress import progress_bar
 from corgi.cli.terminal import format_bytes, plural, printable, say
 
 if TYPE_CHECKING:
-    from corgi.backup.archive import Archive
-    from corgi.backup.layout import Manifest
+    from corgi.server.backup.archive import Archive
+    from corgi.server.backup.layout import Manifest
     from corgi.server.config import ServerConfig
 
 Location = Annotated[str, Parameter(help="A folder, or BUCKET/PREFIX after s3://, gs:// or az://.")]
@@ -73,8 +73,8 @@ def take(
     max_pause
         The longest pause of writes in milliseconds, up to 5,000. Raise it for clusters that span regions.
     """
-    from corgi.backup.stores import open_store
-    from corgi.backup.upload import Progress, Upload
+    from corgi.server.backup.stores import open_store
+    from corgi.server.backup.upload import Progress, Upload
     from corgi.wire.backup_messages import PAUSE_MS_MAX
 
     if not 1 <= max_pause <= PAUSE_MS_MAX:
@@ -242,13 +242,13 @@ def restore(
     replace
         Replace the stopped node in the data folder. Its data moves to a subfolder once the backup is verified.
     """
-    from corgi.backup.restore import restore as restore_folder
-    from corgi.backup.restore import restoring
-    from corgi.backup.stores import open_store
     from corgi.base.ids import NodeId
     from corgi.base.incarnation import Start
-    from corgi.runtime.folder import holds_node
+    from corgi.server.backup.restore import restore as restore_folder
+    from corgi.server.backup.restore import restoring
+    from corgi.server.backup.stores import open_store
     from corgi.server.config import load
+    from corgi.server.runtime.folder import holds_node
 
     if if_empty and replace:
         raise CorgiError("invalid-argument", "--if-empty and --replace cannot be combined")
@@ -300,7 +300,7 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
     JSON: {"resumed"}
     """
-    from corgi.backup.source import resume_restored
+    from corgi.server.backup.source import resume_restored
 
     call(cluster, lambda mq: resume_restored(mq._shell))
     report_done(output, {"resumed": True}, "retention, timers and uploads are running")
@@ -308,8 +308,8 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
 
 def _archive(location: str, endpoint: str) -> Archive:
-    from corgi.backup.archive import Archive
-    from corgi.backup.stores import open_store
+    from corgi.server.backup.archive import Archive
+    from corgi.server.backup.stores import open_store
 
     store = open_store(location, endpoint=endpoint)
     if not store.exists():
@@ -341,7 +341,7 @@ def _select(archive: Archive, backup_id: str | None, settings: ServerConfig) -> 
 @contextlib.contextmanager
 def _reading(archive: Archive, manifest: Manifest, title: str) -> Iterator[Archive]:
     """Yield a reader of the archive that shows its progress through one backup."""
-    from corgi.backup.archive import Archive
+    from corgi.server.backup.archive import Archive
 
     read = 0
 

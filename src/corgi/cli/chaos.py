@@ -23,8 +23,8 @@ from corgi.cli.terminal import printable, say
 if TYPE_CHECKING:
     import asyncio
 
-    from corgi.chaos.conductor import ChaosOptions, Run
-    from corgi.chaos.report import KindFigures
+    from corgi.lab.chaos.conductor import ChaosOptions, Run
+    from corgi.lab.chaos.report import KindFigures
 
 SEEDS = 1_000_000
 
@@ -104,8 +104,8 @@ def chaos(
         raise CorgiError("invalid-argument", f"--seed {drawn}: expected 0 to 2^63 - 1")
     import asyncio
 
-    from corgi.chaos.conductor import ChaosOptions
-    from corgi.chaos.namespaces import chosen
+    from corgi.lab.chaos.conductor import ChaosOptions
+    from corgi.lab.chaos.namespaces import chosen
 
     options = ChaosOptions(
         folder=(dir or Path(f"corgi-chaos-{drawn}")).absolute(),
@@ -131,8 +131,8 @@ def chaos(
 
 
 def _kinds(faults: str) -> tuple[str, ...]:
-    from corgi.chaos.faults import KINDS
-    from corgi.chaos.lasting_kinds import LASTING_KINDS
+    from corgi.lab.chaos.faults import KINDS
+    from corgi.lab.chaos.lasting_kinds import LASTING_KINDS
 
     names: list[str] = []
     for name in filter(None, map(str.strip, faults.split(","))):
@@ -143,7 +143,7 @@ def _kinds(faults: str) -> tuple[str, ...]:
 async def _run(options: ChaosOptions) -> Run:
     import asyncio
 
-    from corgi.chaos.conductor import run_chaos
+    from corgi.lab.chaos.conductor import run_chaos
 
     stop = asyncio.Event()
     began = time.monotonic()
@@ -178,9 +178,9 @@ def _signals(stop: asyncio.Event) -> Iterator[None]:
 
 
 def _report(run: Run, output: str) -> int:
-    from corgi.chaos.conductor import remove_data
-    from corgi.chaos.report import described, figures
-    from corgi.chaos.timeline import timeline
+    from corgi.lab.chaos.conductor import remove_data
+    from corgi.lab.chaos.report import described, figures
+    from corgi.lab.chaos.timeline import timeline
 
     report = described(run)
     folder = run.options.folder

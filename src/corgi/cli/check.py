@@ -13,8 +13,8 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
-    from corgi.history.model import History
-    from corgi.history.verdicts import Verdict
+    from corgi.lab.history.model import History
+    from corgi.lab.history.verdicts import Verdict
 
 PROGRESS_S = 5.0
 
@@ -57,9 +57,9 @@ def check(
     skip
         Comma-separated checks to skip, for guarantees that the broker does not make.
     """
-    from corgi.history.loading import read_history, without_collector
-    from corgi.history.model import Limits
-    from corgi.history.verdicts import verify
+    from corgi.lab.history.loading import read_history, without_collector
+    from corgi.lab.history.model import Limits
+    from corgi.lab.history.verdicts import verify
 
     for name, value in (("--write-gap-ms", write_gap_ms), ("--settle", settle)):
         if value is not None and not 0 < value <= 86_400_000:
@@ -78,7 +78,7 @@ def check(
 
 def described(history: History, verdicts: list[Verdict]) -> dict[str, Any]:
     """Build the JSON report."""
-    from corgi.history.pauses import partition_pauses
+    from corgi.lab.history.pauses import partition_pauses
 
     return {
         "ok": all(verdict.good for verdict in verdicts),

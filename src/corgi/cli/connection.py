@@ -103,7 +103,7 @@ def run(work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:
     """
     import asyncio
 
-    from corgi.runtime.platform import new_event_loop
+    from corgi.server.runtime.platform import new_event_loop
 
     terminated = False
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from corgi.base.errors import CorgiError
 
 if TYPE_CHECKING:
-    from corgi.schemas.framing import Decoded
+    from corgi.gateway.schemas.framing import Decoded
 
 
 class Shown(Protocol):

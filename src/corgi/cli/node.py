@@ -123,7 +123,7 @@ def safe_to_delete(folder: Path, /, *, cluster: ClusterOption = None, output: Ou
     folder
         The data folder of a node, or its subfolder replaced-N.
     """
-    from corgi.backup.old_folders import deletion_blockers
+    from corgi.server.backup.old_folders import deletion_blockers
 
     path = folder.resolve()
     reasons = call(cluster, lambda mq: deletion_blockers(mq, path))

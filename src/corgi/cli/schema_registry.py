@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 if TYPE_CHECKING:
-    from corgi.schemas.decoder import Decoder
+    from corgi.gateway.schemas.decoder import Decoder
 
 RegistryOption = Annotated[
     str | None,
@@ -23,6 +23,6 @@ def decoder_for(url: str | None) -> Decoder | None:
     """Return a decoder if there is a registry. It starts nothing until it is used. Raises "invalid-argument"."""
     if not url:
         return None
-    from corgi.schemas.decoder import Decoder
+    from corgi.gateway.schemas.decoder import Decoder
 
     return Decoder(url)

@@ -172,9 +172,9 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
 def _checked(nodes: list[ServerConfig], output: str, *, joins: bool) -> int:
     import asyncio
 
-    from corgi.runtime.folder import holds_node
     from corgi.server.assemble import check_certificate
     from corgi.server.reachability import alone
+    from corgi.server.runtime.folder import holds_node
 
     for index, node in enumerate(nodes):  # a machine's further processes join through its first one
         check_certificate(node, joins=(joins or index > 0) and not holds_node(Path(node.data)))

@@ -17,7 +17,7 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.sim.campaign import SeedOutcome, Task
+    from corgi.lab.sim.campaign import SeedOutcome, Task
 
 SEEDS_MAX = 10_000_000
 DEFAULT_SEEDS = 10
@@ -135,7 +135,7 @@ def sim(
     keep_going
         Do not stop at the first failure.
     """
-    from corgi.sim.campaign import Campaign
+    from corgi.lab.sim.campaign import Campaign
 
     count = seeds if seeds is not None else DEFAULT_SEEDS if seed is None else 1
     first = secrets.randbelow(2**32) if seed is None else seed
@@ -160,7 +160,7 @@ def sim(
 
 
 def _check(seeds: int, first: int, jobs: int) -> None:
-    from corgi.sim.campaign import JOBS_MAX
+    from corgi.lab.sim.campaign import JOBS_MAX
 
     if not 1 <= seeds <= SEEDS_MAX:
         raise CorgiError("invalid-argument", f"--seeds {seeds}: expected 1 to {SEEDS_MAX}")
@@ -171,7 +171,7 @@ def _check(seeds: int, first: int, jobs: int) -> None:
 
 
 def _queue_features(text: str) -> tuple[str, ...] | None:
-    from corgi.sim.clients.queue_features import FEATURES
+    from corgi.lab.sim.clients.queue_features import FEATURES
 
     if text in ("", "none"):
         return () if text else None
@@ -187,11 +187,11 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
     """Build the task for each seed: the mutant's options, or the defaults, overridden by the flags."""
     from dataclasses import replace
 
-    from corgi.sim.campaign import Task
-    from corgi.sim.faults import KINDS
-    from corgi.sim.focus import ALL, FOCUSES
-    from corgi.sim.mutants import MUTANTS
-    from corgi.sim.run import Options
+    from corgi.lab.sim.campaign import Task
+    from corgi.lab.sim.faults import KINDS
+    from corgi.lab.sim.focus import ALL, FOCUSES
+    from corgi.lab.sim.mutants import MUTANTS
+    from corgi.lab.sim.run import Options
 
     if asked["nodes"] is not None and not 1 <= asked["nodes"] <= 9:
         raise CorgiError("invalid-argument", f"--nodes {asked['nodes']}: expected 1 to 9")

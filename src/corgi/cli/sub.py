@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from corgi.client.consume.delivered import Delivered
     from corgi.client.corgi import Corgi
     from corgi.client.messages import Message
-    from corgi.schemas.decoder import Decoder
-    from corgi.schemas.framing import Decoded
+    from corgi.gateway.schemas.decoder import Decoder
+    from corgi.gateway.schemas.framing import Decoded
 
 REASONS_MAX = 100
 _FORMAT_HELP = "Placeholders: " + ", ".join(f"%{letter} {meaning}" for letter, (meaning, _) in PLACEHOLDERS.items())

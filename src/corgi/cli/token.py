@@ -7,7 +7,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from corgi.auth.tokens import ACCESS_KEY_PREFIX
+from corgi.base.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.cluster_gateway_keys import FILE, FileOption
 from corgi.cli.connection import ClusterOption, call

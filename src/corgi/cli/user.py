@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import App, Parameter
 
-from corgi.auth.credentials import (
+from corgi.base.auth.credentials import (
     ITERATIONS_DEFAULT,
     ITERATIONS_MAX,
     ITERATIONS_MIN,
@@ -122,7 +122,7 @@ def add(
     no_password
         The user logs in only by token or certificate.
     """
-    from corgi.auth.providers import OutsideName
+    from corgi.base.auth.providers import OutsideName
 
     if ask_password and no_password:
         raise CorgiError("invalid-argument", "--ask-password and --no-password exclude each other")
@@ -243,7 +243,7 @@ def check_token(*, config: Path, output: OutputOption = "table") -> int:
         The node's configuration.
     """
     from corgi.cli.own_node import load_node
-    from corgi.runtime.identity.offline import INPUT_BYTES_MAX, check_offline
+    from corgi.server.runtime.identity.offline import INPUT_BYTES_MAX, check_offline
 
     providers = load_node(config).identity_providers
     token = b"" if sys.stdin is None else sys.stdin.buffer.readline(INPUT_BYTES_MAX).strip()
@@ -475,7 +475,7 @@ def recover(
     data
         The data folder of the node that --cluster names.
     """
-    from corgi.auth.security import check_user_name
+    from corgi.base.auth.security import check_user_name
     from corgi.cli.own_node import load_node, reaching
     from corgi.server.recovery import recovery_token
 
@@ -547,7 +547,7 @@ def entry(
     superuser
         Exempt the user from ACLs.
     """
-    from corgi.auth.security import check_user_name
+    from corgi.base.auth.security import check_user_name
 
     check_user_name(name)
     if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:

@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl
 
 from litestar.types import Scope
 
-from corgi.auth.sasl import TOKEN_BYTES_MAX
+from corgi.base.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.gateway.cookies import cookies_of, joined
 

@@ -17,9 +17,9 @@ from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import Caller, ClientPool
 from corgi.gateway.protocol import CONNECTION
 from corgi.gateway.renewable import RenewableStreams
+from corgi.gateway.schemas.decoder import Decoder
 from corgi.gateway.sqs.keys import KeyFile
 from corgi.gateway.streams import Stream, Streams
-from corgi.schemas.decoder import Decoder
 
 GATEWAY, CALLER, STREAM = "corgi_gateway", "corgi_caller", "corgi_stream"  # keys in scope["state"]
 BACKGROUND_S = 3.0  # for background work to end in a graceful shutdown

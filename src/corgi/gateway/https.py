@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from corgi.gateway.problems import logger
-from corgi.tls.contexts import Reloading, website_context
-from corgi.tls.verification import check_hosts, check_server_certificate, missing_hosts
+from corgi.wire.tls.contexts import Reloading, website_context
+from corgi.wire.tls.verification import check_hosts, check_server_certificate, missing_hosts
 
 
 class _Loaded(NamedTuple):

@@ -14,7 +14,7 @@ import msgspec
 
 from corgi.base import mirrors
 from corgi.base.topic_settings import LABEL, ParsedSettings
-from corgi.kafka.topic_config import setting_of
+from corgi.broker.kafka.topic_config import setting_of
 from corgi.mirror.source import Settings
 
 OVERRIDDEN = f"{LABEL}mirror_overrides"  # a JSON array of Kafka's configuration keys

@@ -13,8 +13,8 @@ from corgi.base.mirrors import EVERYTHING
 from corgi.base.part_names import holds_letters, is_bookkeeper, letter_stems, stems, tracked_group
 from corgi.base.queue_parts import TREATMENTS, PartRole, named_parts, parts_of_topic
 from corgi.base.topic_names import check_topic_name
+from corgi.core.state.settings import check_compatible, check_partition_count
 from corgi.mirror.source import Settings, SourceTopic
-from corgi.state.settings import check_compatible, check_partition_count
 from corgi.wire.messages import TopicInfo
 
 RECREATED = "the source topic was recreated or restored, so its offsets no longer match the copy"

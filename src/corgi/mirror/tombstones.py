@@ -20,12 +20,12 @@ from corgi.base.records import Record, decode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.transport.shell import Shell
+from corgi.core.state.mirrored import place_batches
 from corgi.mirror.batches import Run, UncopyableError, prepare
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import REPORT_S, Partition
 from corgi.mirror.source import Bounds, Position, Source
 from corgi.mirror.target import Target, Write
-from corgi.state.mirrored import place_batches
 
 KEYS_MAX = 1_000_000  # in memory, at about 120 bytes each; more keys take several passes
 FETCH_BYTES_MAX = 1 * MIB

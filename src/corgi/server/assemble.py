@@ -9,23 +9,23 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal
 
-from corgi.backup.stores import open_node_store
 from corgi.base.address import Address, is_wildcard
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT, SEGMENT_BYTES
 from corgi.base.node_names import default_name
+from corgi.broker.kafka.context import KafkaOptions
 from corgi.broker.options import NodeOptions
-from corgi.kafka.context import KafkaOptions
-from corgi.paxos.founding import Founding
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.folder import Folder, holds_node, read_identity
-from corgi.runtime.tls import NodeTls
+from corgi.core.paxos.founding import Founding
+from corgi.server.backup.stores import open_node_store
 from corgi.server.config import Member, ServerConfig
 from corgi.server.example import new_cluster_id
-from corgi.tls.verification import check_hosts
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver, FolderWriter
+from corgi.server.runtime.folder import Folder, holds_node, read_identity
+from corgi.server.runtime.tls import NodeTls
+from corgi.wire.tls.verification import check_hosts
 
 # The data loss that an operator accepts so that a node can continue. "votes" covers votes lost to log corruption that
 # no peer can restore, and implies "memory". "memory" covers only the unsynced votes of memory groups.

@@ -30,8 +30,8 @@ from corgi.base.errors import CorgiError
 from corgi.client.transport.profiles import PROFILE_FILE
 from corgi.server.layout import CA_FILE, NODE_CERT, NODE_KEY
 from corgi.server.machine_files import Site, edit_file, write_files
-from corgi.tls import certificates as x
-from corgi.tls.certificates import VALID, Authority
+from corgi.wire.tls import certificates as x
+from corgi.wire.tls.certificates import VALID, Authority
 from corgi.wire.tls_messages import DescribeTlsReply
 
 ADMIN = "admin"

@@ -16,10 +16,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from corgi.auth.providers import PROVIDERS_MAX, Provider
-from corgi.auth.security import Mode as Enforcement
-from corgi.auth.security import Security
 from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
+from corgi.base.auth.providers import PROVIDERS_MAX, Provider
+from corgi.base.auth.security import Mode as Enforcement
+from corgi.base.auth.security import Security
 from corgi.base.errors import CorgiError
 from corgi.base.limits import (
     GROUPS_MAX,
@@ -54,7 +54,7 @@ from corgi.server.users import (
     security_of,
     sends_passwords,
 )
-from corgi.tls.options import Mode, TlsOptions
+from corgi.wire.tls.options import Mode, TlsOptions
 
 NODE_ID_MAX = 65_535
 UNSAFE_PHRASE = "allow anyone to read and write"

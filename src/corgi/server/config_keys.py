@@ -9,7 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import inspect as types
 
-from corgi.auth.providers import NAME_PATTERN
+from corgi.base.auth.providers import NAME_PATTERN
 from corgi.base.objects import LOCATION_PATTERN
 from corgi.client.decoding import DECODER_LOCK
 

@@ -10,10 +10,10 @@ from corgi.base.errors import CorgiError
 from corgi.client.core.links import Address
 from corgi.client.transport.addresses import parse_addresses
 from corgi.client.transport.single_request import exchange
-from corgi.tls.contexts import dialling_context
-from corgi.tls.layer import explain
-from corgi.tls.options import TlsOptions
 from corgi.wire.node_messages import JoinCluster, JoinClusterReply
+from corgi.wire.tls.contexts import dialling_context
+from corgi.wire.tls.layer import explain
+from corgi.wire.tls.options import TlsOptions
 
 JOIN_S = 30.0
 REACH_S = 10.0  # how long all seeds may be unreachable

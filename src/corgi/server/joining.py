@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any
 from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.runtime.durable import make_folder, replace_file
-from corgi.runtime.folder import ASKING, Folder, Known, holds_node, joined
 from corgi.server.config import ServerConfig, check, gather
 from corgi.server.join_request import REPLACE_HINT, send_join
 from corgi.server.kafka_listeners import NONE, parse_listeners
 from corgi.server.layout import CONFIG_FILE, NODE_KEY
 from corgi.server.machine_files import write_files
-from corgi.tls.contexts import read_pem
+from corgi.server.runtime.durable import make_folder, replace_file
+from corgi.server.runtime.folder import ASKING, Folder, Known, holds_node, joined
 from corgi.wire.node_messages import JoinCluster, KnownNode
+from corgi.wire.tls.contexts import read_pem
 
 if TYPE_CHECKING:
     from corgi.server.assemble import Mode

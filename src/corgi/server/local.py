@@ -25,9 +25,6 @@ from corgi.base.address import Address, is_loopback
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICION_S
 from corgi.client.corgi import Corgi, connect
-from corgi.runtime import platform
-from corgi.runtime.durable import replace_file
-from corgi.runtime.folder import lock_folder
 from corgi.server.config import UNSAFE_PHRASE
 from corgi.server.example import new_cluster_id
 from corgi.server.exposure import Exposure
@@ -41,6 +38,9 @@ from corgi.server.local_node import (
 )
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 from corgi.server.reachability import was_removed
+from corgi.server.runtime import platform
+from corgi.server.runtime.durable import replace_file
+from corgi.server.runtime.folder import lock_folder
 
 IDENTITY_FILE = "cluster.json"
 START_TIMEOUT_S = 30.0

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from corgi.base.address import LOOPBACK, Address
 from corgi.base.errors import BY_CODE, CorgiError
-from corgi.runtime import platform
-from corgi.runtime.folder import LOCK
+from corgi.server.runtime import platform
+from corgi.server.runtime.folder import LOCK
 
 STOP_TIMEOUT_S = 3.0
 _ERROR_LINE = re.compile(r"^error: (?P<message>.*) \[(?P<code>[a-z-]+)\]$", re.MULTILINE)

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Iterator
 
 from corgi.broker.peers.progress import MachineReading
-from corgi.runtime.client_limit import NO_FILES
-from corgi.runtime.drive import Driver
 from corgi.server import logs
+from corgi.server.runtime.client_limit import NO_FILES
+from corgi.server.runtime.drive import Driver
 from corgi.server.stranded_clients import StrandedClients
 
 READING_S = 0.5

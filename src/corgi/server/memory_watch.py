@@ -14,8 +14,8 @@ from collections.abc import AsyncIterator
 from corgi.base.limits import MIB
 from corgi.broker.node.memory_use import Sizes, StateSizes, estimate, no_sizes
 from corgi.broker.node.node import Node
-from corgi.runtime.memory import MemoryFiles, release_free_memory
 from corgi.server import logs
+from corgi.server.runtime.memory import MemoryFiles, release_free_memory
 
 READING_S = 0.5
 ESTIMATE_WAIT_S = 0.02  # enough for a small node, whose reading and estimate then agree

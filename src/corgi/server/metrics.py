@@ -21,13 +21,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.address import Address
+from corgi.base.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import Code, CorgiError
-from corgi.runtime.certificate_times import certificate_times
-from corgi.runtime.tls import NodeTls
 from corgi.server.metric_catalog import METRICS
+from corgi.server.runtime.certificate_times import certificate_times
+from corgi.server.runtime.tls import NodeTls
 
 REQUEST_BYTES_MAX = 8192 + TOKEN_BYTES_MAX
 REQUEST_S = 5.0

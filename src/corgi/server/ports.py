@@ -13,7 +13,7 @@ from typing import Self
 
 from corgi.base.address import LOOPBACK
 from corgi.base.errors import CorgiError
-from corgi.runtime import platform
+from corgi.server.runtime import platform
 
 PORT_MAX = 65_535
 

@@ -25,7 +25,6 @@ from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
 from corgi.client.transport.endpoint import TLS
-from corgi.runtime.folder import holds_node, joined
 from corgi.server import logs
 from corgi.server.assemble import Loss, Mode
 from corgi.server.child import ChildSpec, Report
@@ -36,6 +35,7 @@ from corgi.server.notify import Notifier, without_notifications
 from corgi.server.recovery import recovery_token
 from corgi.server.relocation import relocated
 from corgi.server.run import KILL_AFTER_S, Ready
+from corgi.server.runtime.folder import holds_node, joined
 from corgi.server.signals import STOP, daemon_signals, handling
 
 PROCESSES_MAX = 64

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.auth.providers import Provider
+from corgi.base.auth.providers import Provider
 from corgi.base.errors import CorgiError
 from corgi.client.transport.provider_http import check_url
 

@@ -18,7 +18,7 @@ from corgi.base.node_names import default_name, invited_name
 from corgi.server.cluster_folder import ADMIN, ClusterFolder
 from corgi.server.layout import CA_FILE, CONFIG_FILE, NODE_CERT, NODE_KEY, UNIT_FILE
 from corgi.server.machine_files import Site, founder_files, joiner_files, write_files
-from corgi.tls.certificates import VALID
+from corgi.wire.tls.certificates import VALID
 
 INVITATION_BYTES_MAX = MIB
 _INVITATION_FILES = frozenset({CA_FILE, CONFIG_FILE, NODE_CERT, NODE_KEY, UNIT_FILE})

@@ -9,25 +9,25 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from corgi.backup.restore import restoring
-from corgi.backup.salvage import Salvage, SalvagedGroup
-from corgi.backup.survivor import Survivor
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, NodeId
 from corgi.base.incarnation import FoundingState
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
-from corgi.paxos.founding import Founding
-from corgi.runtime.folder import holds_node, lock_folder
-from corgi.runtime.founding import is_earlier_release
-from corgi.runtime.peer_end import PeerEvents
-from corgi.runtime.peers import Peers
-from corgi.runtime.tls import NodeTls
-from corgi.runtime.turn import Turn
+from corgi.core.paxos.founding import Founding
+from corgi.core.state.nodes import NodeRecord, View
 from corgi.server.assemble import certificate_name, peer_addresses
+from corgi.server.backup.restore import restoring
+from corgi.server.backup.salvage import Salvage, SalvagedGroup
+from corgi.server.backup.survivor import Survivor
 from corgi.server.config import ServerConfig
-from corgi.state.nodes import NodeRecord, View
+from corgi.server.runtime.folder import holds_node, lock_folder
+from corgi.server.runtime.founding import is_earlier_release
+from corgi.server.runtime.peer_end import PeerEvents
+from corgi.server.runtime.peers import Peers
+from corgi.server.runtime.tls import NodeTls
+from corgi.server.runtime.turn import Turn
 from corgi.wire.receiver import Scratch
 
 Report = dict[str, Any]

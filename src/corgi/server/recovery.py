@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, SECRET_BYTES, digest_of, token_text
+from corgi.base.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, SECRET_BYTES, digest_of, token_text
 from corgi.base.errors import CorgiError
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from corgi.base.address import is_wildcard, parse_address
-from corgi.runtime.durable import replace_file
 from corgi.server.joining import own_member, remembered
+from corgi.server.runtime.durable import replace_file
 
 ADDRESS_FILE = "address"
 

@@ -23,12 +23,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation
 from corgi.broker.node.node import Node
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
-from corgi.runtime import platform
-from corgi.runtime.collector import Collector
-from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder, joined
-from corgi.runtime.memory import MemoryFiles
 from corgi.server import logs
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
@@ -37,6 +31,12 @@ from corgi.server.machine_watch import watching_machine
 from corgi.server.memory_watch import watching_memory
 from corgi.server.notify import Notifier
 from corgi.server.reachability import alone, majority_listens, was_removed
+from corgi.server.runtime import platform
+from corgi.server.runtime.collector import Collector
+from corgi.server.runtime.disk import DiskOptions
+from corgi.server.runtime.drive import Driver
+from corgi.server.runtime.folder import Folder, joined
+from corgi.server.runtime.memory import MemoryFiles
 from corgi.server.signals import daemon_signals, stop_signals
 from corgi.server.stuck_loop import watching_for_stuck_loop
 

@@ -12,9 +12,9 @@ from corgi.broker.node.limit_table import limit_uses
 from corgi.broker.node.probes import groups_served
 from corgi.broker.node.status import memory_gauges, placement_gauges
 from corgi.broker.service.scopes import Kind
-from corgi.runtime.disk_forecast import FORECAST_S_MAX
-from corgi.runtime.drive import Driver
 from corgi.server.metrics import Sample
+from corgi.server.runtime.disk_forecast import FORECAST_S_MAX
+from corgi.server.runtime.drive import Driver
 
 
 def samples(driver: Driver) -> Iterator[Sample]:

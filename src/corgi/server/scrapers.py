@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from corgi.auth.providers import OutsideIdentity
-from corgi.auth.tokens import is_local
+from corgi.base.auth.providers import OutsideIdentity
+from corgi.base.auth.tokens import is_local
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.broker.access.authority import Authority
 from corgi.broker.access.denials import LOGIN, Denial
-from corgi.runtime.drive import Driver
+from corgi.server.runtime.drive import Driver
 
 VERIFICATION_S = 5.0
 

@@ -12,9 +12,9 @@ import signal
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from corgi.runtime import watchdog
 from corgi.server import logs
 from corgi.server.config import ServerConfig
+from corgi.server.runtime import watchdog
 
 EXIT_CODE = 1
 NATIVE_FACTOR = 2  # native code gets this many times the CPU time, so that the watchdog's thread is first if it can run

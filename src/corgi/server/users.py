@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from corgi.auth.access import (
+from corgi.base.auth.access import (
     ANONYMOUS,
     ANY_NAME,
     ANYBODY,
@@ -24,10 +24,10 @@ from corgi.auth.access import (
     Operation,
     Rule,
 )
-from corgi.auth.credentials import MECHANISMS, PLAIN, Credential, new_credentials, parse_credential
-from corgi.auth.providers import Provider
-from corgi.auth.sasl import NAME_BYTES_MAX, OAUTHBEARER
-from corgi.auth.security import Mode, Security, User, check_user_name
+from corgi.base.auth.credentials import MECHANISMS, PLAIN, Credential, new_credentials, parse_credential
+from corgi.base.auth.providers import Provider
+from corgi.base.auth.sasl import NAME_BYTES_MAX, OAUTHBEARER
+from corgi.base.auth.security import Mode, Security, User, check_user_name
 from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 from corgi.server.providers import check_providers

@@ -14,15 +14,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from corgi.auth.credentials import new_credentials
-from corgi.auth.security import OPEN, Security
+from corgi.base.auth.credentials import new_credentials
+from corgi.base.auth.security import OPEN, Security
 from corgi.base.directory import UserRecord
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import Connecting, Corgi, connect
-from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.folder import Folder
-from corgi.runtime.watchdog import watching_loop
+from corgi.server.runtime.drive import Driver, FolderWriter
+from corgi.server.runtime.folder import Folder
+from corgi.server.runtime.watchdog import watching_loop
 
 NODE = NodeId(1)
 GROUPS = 4  # Paxos groups of a new broker; an existing data folder keeps its count

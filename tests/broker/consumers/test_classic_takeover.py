@@ -17,8 +17,8 @@ from corgi.broker.consumers.classic.commits import Committer, Entry, Found
 from corgi.broker.consumers.classic.member import Join, Joined, Sync, Synced
 from corgi.broker.consumers.classic.transfers import GENERATION_BITS
 from corgi.broker.consumers.protocol import encode_assignment, encode_subscription
-from corgi.paxos.messages import Forward
-from corgi.state.coordinators import kept_in
+from corgi.core.paxos.messages import Forward
+from corgi.core.state.coordinators import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from coroutines import start, without_error

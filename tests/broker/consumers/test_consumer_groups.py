@@ -19,8 +19,8 @@ from corgi.broker.consumers.coordinator import TURN_S
 from corgi.broker.consumers.expiry import CHECK_S
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Transfer
 from corgi.broker.consumers.records import StoredGroup
-from corgi.state.commands import Owner, encode_owner
-from corgi.state.cursors import NEW, Cursor
+from corgi.core.state.commands import Owner, encode_owner
+from corgi.core.state.cursors import NEW, Cursor
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from one_node import Client, OneNode, a_batch

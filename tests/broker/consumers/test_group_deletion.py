@@ -12,7 +12,7 @@ from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.share_groups import ShareHeartbeat
 from corgi.broker.queues.shares.sessions import ACCEPT
 from corgi.broker.service.futures import Future
-from corgi.paxos.messages import Accepted
+from corgi.core.paxos.messages import Accepted
 from corgi.wire import group_messages as g
 from corgi.wire.filter_messages import SetFilter
 from coroutines import start

@@ -14,9 +14,9 @@ from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.consumers.queries import NAMES, NamesOf
 from corgi.broker.consumers.share_groups import ShareHeartbeat
 from corgi.broker.election import leadership
+from corgi.broker.kafka.apis import list_groups
 from corgi.broker.service.group_settings import settings_of
 from corgi.broker.service.tasks import NoClient
-from corgi.kafka.apis import list_groups
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 from memory_cluster import Cluster

@@ -7,14 +7,14 @@ from collections.abc import Callable
 import pytest
 from tests.broker.consumers.many_groups import ManyGroups, code
 
-from corgi.backup.old_clients import fence_old_clients
 from corgi.base.ids import Offset
 from corgi.broker.consumers import expiry
 from corgi.broker.consumers.deletions import GroupDeletions
 from corgi.broker.service.futures import Future
-from corgi.state.fingerprint import fingerprint
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
+from corgi.server.backup.old_clients import fence_old_clients
 from corgi.wire import group_messages as g
 from corgi.wire.filter_messages import SetFilter
 from corgi.wire.messages import AlterTopic, DeleteTopic
@@ -50,7 +50,7 @@ class IdleWorld(ManyGroups):
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> IdleWorld:
-    monkeypatch.setattr("corgi.state.cluster_settings.EXPIRY_MS_MIN", 1)
+    monkeypatch.setattr("corgi.core.state.cluster_settings.EXPIRY_MS_MIN", 1)
     monkeypatch.setattr(expiry, "CHECK_S", 0.1)
     return IdleWorld()
 
@@ -168,7 +168,7 @@ def test_earlier_groups_are_idle_from_level_9() -> None:
 
 
 def test_snapshot_has_the_times_of_use(world: IdleWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.state.snapshot.PIECE", 2)
+    monkeypatch.setattr("corgi.core.state.snapshot.PIECE", 2)
     for name in "abcde":
         assert world.kafka_commit(name) == world.join(name) == ""
     for group in world.coordinator("a").groups:

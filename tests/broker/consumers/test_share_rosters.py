@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 
-from corgi.backup.old_clients import fence_old_clients
 from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers import share_groups
@@ -13,7 +12,8 @@ from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.share_groups import ShareHeartbeat
 from corgi.broker.queues.shares.sessions import ACCEPT
 from corgi.broker.service.waits import error_number_of
-from corgi.paxos.messages import Accepted
+from corgi.core.paxos.messages import Accepted
+from corgi.server.backup.old_clients import fence_old_clients
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 

@@ -14,7 +14,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.records import Header, encode_batch, read_batch, restamped
 from corgi.broker.service.delay_headers import TIMES_MAX, due_ms
 from corgi.broker.service.validation import check_writable
-from corgi.state.commands import encode_feature_level
+from corgi.core.state.commands import encode_feature_level
 from one_node import OneNode, produce_of
 
 HOUR_MS = 3_600_000

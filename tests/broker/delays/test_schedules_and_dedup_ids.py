@@ -11,7 +11,7 @@ from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import encode_batch
-from corgi.state.fingerprint import fingerprint
+from corgi.core.state.fingerprint import fingerprint
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.messages import CreateTopic, Produce
 from corgi.wire.node_messages import SetGroups
@@ -74,8 +74,8 @@ def test_a_purge_cancels_named_timers_and_keeps_schedules_and_dedup_ids() -> Non
 
 def test_a_replica_restores_both_tables_from_a_snapshot_and_uses_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
-    monkeypatch.setattr("corgi.state.packed_table.BUCKET_RECORDS", 4)
-    monkeypatch.setattr("corgi.state.packed_table.RUN_BUCKETS", 2)
+    monkeypatch.setattr("corgi.core.state.packed_table.BUCKET_RECORDS", 4)
+    monkeypatch.setattr("corgi.core.state.packed_table.RUN_BUCKETS", 2)
     world = QueueCluster()
     first = world.leader()
     behind, third = [member for member in world.members if member != first]

@@ -7,7 +7,7 @@ import pytest
 from corgi.base.command import CommandKind
 from corgi.base.ids import NodeId
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_AFTER_S, IDLE_PAUSE_S, SUSPICION_S
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

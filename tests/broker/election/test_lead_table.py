@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, SUSPICION_S
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 from one_node import a_batch
 

@@ -9,8 +9,8 @@ from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
 from corgi.broker.election.leadership import RETURN_AFTER_S, RETURN_LAG_SLOTS
 from corgi.broker.peers.progress import PATIENCE
-from corgi.paxos.messages import Accept, Handover
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.messages import Accept, Handover
+from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

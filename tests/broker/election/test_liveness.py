@@ -10,7 +10,7 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S, HEARTBEAT_S, SUSPICION_S
 from corgi.broker.election.liveness import CHECK_S, WAIT_S, LivenessChecks
 from corgi.broker.peers.failure_detector import FailureDetector
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 
 ME, OTHER, THIRD = NodeId(1), NodeId(2), NodeId(3)

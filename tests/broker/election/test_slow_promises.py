@@ -4,7 +4,7 @@ from collections import defaultdict, deque
 
 import pytest
 
-from corgi.paxos.messages import Promise
+from corgi.core.paxos.messages import Promise
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

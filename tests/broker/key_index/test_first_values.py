@@ -12,7 +12,7 @@ from corgi.broker.key_index import memtable
 from corgi.broker.key_index.index import UNREADABLE
 from corgi.client.publish import first_values
 from corgi.client.publish.first_values import VALUE_BYTES_MAX
-from corgi.paxos.messages import Accepted
+from corgi.core.paxos.messages import Accepted
 from corgi.wire.lookup_messages import PublishFirst
 from corgi.wire.messages import Produce
 from fake_connection import Connection

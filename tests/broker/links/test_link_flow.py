@@ -13,8 +13,8 @@ from corgi.broker.links.parts import Reassembly, last_part
 from corgi.broker.links.transit import MARKS_MAX
 from corgi.broker.links.unsynced import UnsyncedRecords
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import Accept, Accepted, Commit, Learned
-from corgi.paxos.node_messages import Flow, Part
+from corgi.core.paxos.messages import Accept, Accepted, Commit, Learned
+from corgi.core.paxos.node_messages import Flow, Part
 
 PEER = 2
 OPTIONS = NodeOptions(1, b"c" * 16, b"i" * 16, 1, (1, 2))

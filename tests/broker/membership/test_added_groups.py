@@ -14,8 +14,8 @@ from corgi.base.limits import GROUPS_MAX
 from corgi.broker.membership.moves import QUIET_S
 from corgi.client.admin.health import survey
 from corgi.client.messages import NodeDescription
-from corgi.paxos.node_messages import GroupLoad, LoadReport
-from corgi.state.fingerprint import fingerprint
+from corgi.core.paxos.node_messages import GroupLoad, LoadReport
+from corgi.core.state.fingerprint import fingerprint
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
 from corgi.wire.node_messages import DrainNode, ListNodes, SetGroups, SetReplicas
 from fake_connection import Connection

@@ -16,8 +16,8 @@ from corgi.broker.membership.loads import PEAK_WINDOW, Gauge
 from corgi.broker.membership.move_plan import Facts, GroupFacts, Plan
 from corgi.broker.membership.placement import Requirement, place
 from corgi.client.admin import nodes as sdk
-from corgi.paxos.node_messages import GroupLoad
-from corgi.state.nodes import GroupPlacement
+from corgi.core.paxos.node_messages import GroupLoad
+from corgi.core.state.nodes import GroupPlacement
 from corgi.wire.node_messages import ClusterNode, GroupPlace, ListNodesReply
 from effort import cases
 

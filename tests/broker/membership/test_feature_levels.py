@@ -8,7 +8,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.levels import Level
-from corgi.paxos.node_messages import FeatureLevel
+from corgi.core.paxos.node_messages import FeatureLevel
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

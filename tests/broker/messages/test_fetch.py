@@ -7,7 +7,7 @@ import pytest
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.delivery import limits, polls
+from corgi.core.delivery import limits, polls
 from corgi.wire import messages as m
 from one_node import ALL, OneNode, records_of, values_of
 

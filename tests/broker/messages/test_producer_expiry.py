@@ -11,7 +11,7 @@ from corgi.base.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
 from corgi.broker.messages import producer_expiry as forgetting
-from corgi.state.commands import encode_feature_level
+from corgi.core.state.commands import encode_feature_level
 from one_node import Client, OneNode, a_batch, produce_of
 
 pytestmark = pytest.mark.long

@@ -8,7 +8,7 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import EVENTS, GroupId, Offset, TopicId
 from corgi.base.records import restamped
-from corgi.state.commands import encode_feature_level
+from corgi.core.state.commands import encode_feature_level
 from corgi.wire import transaction_messages as t
 from corgi.wire.messages import InitProducer, Produce
 from corgi.wire.trace_messages import FindTogether, FindTogetherReply

@@ -7,7 +7,7 @@ import pytest
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.delivery import limits, session, turns
+from corgi.core.delivery import limits, session, turns
 from corgi.wire import messages as m
 from one_node import OneNode, a_batch, produce_of
 
@@ -393,7 +393,7 @@ def test_subscriptions_of_unknown_partitions_are_refused_in_the_reply() -> None:
 
 
 def test_the_subscriptions_of_a_connection_are_bounded(monkeypatch) -> None:
-    monkeypatch.setattr("corgi.delivery.pushes.SUBSCRIPTIONS_MAX", 3)
+    monkeypatch.setattr("corgi.core.delivery.pushes.SUBSCRIPTIONS_MAX", 3)
     node = OneNode()
     topic = node.create()
     client = node.client()

@@ -15,8 +15,8 @@ from corgi.broker.node.requests import Hook
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.scopes import BACKOFF_MIN_S, RECOVERED_S
 from corgi.client.admin.health import check_health
-from corgi.sim.injected import InjectedError
-from corgi.state.machine import Machine
+from corgi.core.state.machine import Machine
+from corgi.lab.sim.injected import InjectedError
 from injection import Session, connect, findings, leader_of, node_of, raise_injected, set_aside, topic_in
 from waiting import eventually
 

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from tests.broker.consumers.many_groups import ManyGroups
 
 import corgi
-from corgi import state
 from corgi.base.directory import Followed
 from corgi.base.ids import FIRST_USER_TOPIC
 from corgi.broker.consumers.protocol import encode_subscription
@@ -22,6 +21,7 @@ from corgi.broker.queues.shares.sessions import ShareRequest
 from corgi.cli.main import build
 from corgi.client.admin.health import survey
 from corgi.client.admin.limit_findings import limit_warnings
+from corgi.core import state
 from corgi.wire.node_messages import JoinCluster
 from fake_connection import Connection
 
@@ -184,39 +184,45 @@ def ten(*constants):
 
 CASES = {
     "consumer-groups": Case(ten("broker.consumers.coordinator.GROUPS_MAX"), visit_group, delete_idle_groups),
-    "committed-offsets": Case(ten("state.cursors.CURSORS_MAX"), visit_group, delete_idle_groups),
+    "committed-offsets": Case(ten("core.state.cursors.CURSORS_MAX"), visit_group, delete_idle_groups),
     "members": Case(ten("broker.consumers.coordinator.MEMBERS_MAX"), add_member, stop_consumers),
-    "group-record": Case({"state.consumer_groups.GROUP_BYTES_MAX": HEAD_BYTES + 1_500}, add_member, stop_consumers),
+    "group-record": Case(
+        {"core.state.consumer_groups.GROUP_BYTES_MAX": HEAD_BYTES + 1_500}, add_member, stop_consumers
+    ),
     "subscriptions": Case({"broker.consumers.record_sizes.MEMBERS_BYTES_MAX": 1_500}, add_member, stop_consumers),
     "group-partitions": Case(ten("broker.consumers.coordinator.UNITS_MAX"), widen_subscription),
     "queue-groups": Case(
-        ten("state.settled_sets.SETS_MAX"),
+        ten("core.state.settled_sets.SETS_MAX"),
         lambda mq, number: mq.groups.create(f"pod-{number}", "jobs"),
         delete_groups,
     ),
-    "queue-clients": Case(ten("state.settled.WORKERS_MAX"), add_worker_process, stop_consumers),
-    "retries": Case(ten("state.settled.TRIES_MAX"), add_retry, lambda mq: mq.queues.purge_all("jobs", group="workers")),
+    "queue-clients": Case(ten("core.state.settled.WORKERS_MAX"), add_worker_process, stop_consumers),
+    "retries": Case(
+        ten("core.state.settled.TRIES_MAX"), add_retry, lambda mq: mq.queues.purge_all("jobs", group="workers")
+    ),
     "paused-keys": Case(
         ten("base.queue_controls.PAUSED_KEYS_MAX"),
         pause_key,
         lambda mq: asyncio.gather(*[mq.queues.resume("jobs", group="workers", key=key) for key in "012"]),
     ),
     "resolved-ranges": Case(
-        {"base.letter_topics.BOOKKEEPER_SLICES_MAX": 1, "state.cursors.RANGES_MAX": TEN},
+        {"base.letter_topics.BOOKKEEPER_SLICES_MAX": 1, "core.state.cursors.RANGES_MAX": TEN},
         resolve_one_between_two,
         lambda mq: mq.dead_letters("jobs", group="workers").drop(),
     ),
-    "timers": Case(ten("state.timers.TIMERS_MAX"), lambda mq, _: mq.publish("events", b"", delay="9d"), cancel_timers),
-    "schedules": Case(ten("state.schedules.SCHEDULES_MAX"), put_schedule, delete_schedules),
-    "schedule-bytes": Case({"state.schedules.SCHEDULE_BYTES_MAX": 2_000}, put_schedule, delete_schedules),
+    "timers": Case(
+        ten("core.state.timers.TIMERS_MAX"), lambda mq, _: mq.publish("events", b"", delay="9d"), cancel_timers
+    ),
+    "schedules": Case(ten("core.state.schedules.SCHEDULES_MAX"), put_schedule, delete_schedules),
+    "schedule-bytes": Case({"core.state.schedules.SCHEDULE_BYTES_MAX": 2_000}, put_schedule, delete_schedules),
     "dedup-ids": Case(
-        ten("state.dedup.IDS_MAX"),
+        ten("core.state.dedup.IDS_MAX"),
         lambda mq, number: mq.publish("events", b"", dedup_id=str(number), dedup_for="1m"),
         lambda _: asyncio.sleep(61),
     ),
-    "transactional-ids": Case(ten("state.transaction_records.IDS_KEPT"), use_name, expire_names),
-    "prepared-messages": Case(ten("state.transaction_records.RECORDS_MAX"), prepare, roll_back),
-    "prepared-bytes": Case({"state.transaction_records.BYTES_MAX": 3_000}, prepare, roll_back),
+    "transactional-ids": Case(ten("core.state.transaction_records.IDS_KEPT"), use_name, expire_names),
+    "prepared-messages": Case(ten("core.state.transaction_records.RECORDS_MAX"), prepare, roll_back),
+    "prepared-bytes": Case({"core.state.transaction_records.BYTES_MAX": 3_000}, prepare, roll_back),
     "users": Case(ten("base.directory.USERS_MAX"), lambda mq, number: mq.users.add(f"user-{number}"), remove_users),
     "access-rules": Case(
         {"base.directory.RULES_MAX": 20},
@@ -226,23 +232,23 @@ CASES = {
     "tokens": Case(ten("base.directory.TOKENS_MAX"), create_token, revoke_tokens),
     "user-tokens": Case(ten("base.directory.USER_TOKENS_MAX"), create_token, revoke_tokens),
     "labels": Case(
-        {"state.settings.LABELS_MAX": 20}, lambda mq, number: mq.topics.alter("events", **{f"label.{number}": "x"})
+        {"core.state.settings.LABELS_MAX": 20}, lambda mq, number: mq.topics.alter("events", **{f"label.{number}": "x"})
     ),
     "filters": Case(
-        dict.fromkeys(("base.filters.FILTERS_MAX", "state.settings.FILTERS_MAX"), 20),
+        dict.fromkeys(("base.filters.FILTERS_MAX", "core.state.settings.FILTERS_MAX"), 20),
         lambda mq, number: mq.groups.set_filter(f"group-{number}", "jobs", {"key": "a"}),
         remove_filters,
     ),
     "topic-ids": Case(
-        {"state.topics.TOPIC_ID_END": FIRST_USER_TOPIC + 25},
+        {"core.state.topics.TOPIC_ID_END": FIRST_USER_TOPIC + 25},
         lambda mq, number: mq.topics.create(f"topic-{number}", partitions=1),
     ),
-    "nodes": Case(dict.fromkeys(("base.limits.NODES_MAX", "state.nodes.NODES_MAX"), 5), join_node),
+    "nodes": Case(dict.fromkeys(("base.limits.NODES_MAX", "core.state.nodes.NODES_MAX"), 5), join_node),
     "node-ids": Case(
-        dict.fromkeys(("state.nodes.NODE_ID_MAX", "broker.membership.requests.NODE_ID_MAX"), 5), join_node
+        dict.fromkeys(("core.state.nodes.NODE_ID_MAX", "broker.membership.requests.NODE_ID_MAX"), 5), join_node
     ),
     "join-tokens": Case(
-        ten("state.nodes.INVITES_MAX"), lambda mq, _: mq.nodes.invite(valid="1m"), lambda _: asyncio.sleep(61)
+        ten("core.state.nodes.INVITES_MAX"), lambda mq, _: mq.nodes.invite(valid="1m"), lambda _: asyncio.sleep(61)
     ),
     "paxos-groups": Case(
         ten("base.limits.GROUPS_MAX", "broker.membership.requests.GROUPS_MAX"),
@@ -333,7 +339,7 @@ def test_share_sessions_are_counted(monkeypatch):
 
 
 def test_classic_group_warns_before_its_record_is_full(monkeypatch):
-    monkeypatch.setattr("corgi.state.consumer_groups.GROUP_BYTES_MAX", HEAD_BYTES + 8_000)
+    monkeypatch.setattr("corgi.core.state.consumer_groups.GROUP_BYTES_MAX", HEAD_BYTES + 8_000)
     world = ManyGroups()
     warned = []
     for number in range(ATTEMPTS):
@@ -348,7 +354,7 @@ def test_classic_group_warns_before_its_record_is_full(monkeypatch):
 
 def test_copied_rules_and_lost_objects_are_counted(monkeypatch):
     monkeypatch.setattr("corgi.base.directory.SHARED_RULES_MAX", 1)
-    monkeypatch.setattr("corgi.state.store_ownership.LOST_MAX", 5)
+    monkeypatch.setattr("corgi.core.state.store_ownership.LOST_MAX", 5)
     node = ManyGroups().nodes[1]
     machine = node.groups[0].machine
     machine.directory = replace(machine.directory, followed={"primary": Followed(1, (object(),))})
@@ -385,7 +391,7 @@ PART_OF_A_ROW = "dedup.RESERVED_MAX store_ownership.LOST_MAX"
 def test_no_limit_of_the_replicated_state_is_missing():
     declared = set()
     for module in pkgutil.iter_modules(state.__path__):
-        with open(importlib.import_module(f"corgi.state.{module.name}").__file__) as source:
+        with open(importlib.import_module(f"corgi.core.state.{module.name}").__file__) as source:
             names = re.findall(r"^(?!LEVEL_)([A-Z]\w*_MAX) =", source.read(), re.MULTILINE)
         declared |= {f"{module.name}.{name}" for name in names}
     in_table = {constant.removeprefix("state.") for case in CASES.values() for constant in case.constants}

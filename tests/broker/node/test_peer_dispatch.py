@@ -8,9 +8,9 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import GROUPS_MAX
 from corgi.broker.node.peer_dispatch import PeerDispatch
-from corgi.paxos import catalog, node_messages
-from corgi.paxos import messages as m
-from corgi.paxos.node_messages import Part
+from corgi.core.paxos import catalog, node_messages
+from corgi.core.paxos import messages as m
+from corgi.core.paxos.node_messages import Part
 from memory_cluster import Cluster
 
 OTHER_CONNECTIONS = {

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from corgi.base.command import encode_value
 from corgi.base.ids import Ballot, NodeId, Slot, ballot_round, make_ballot
-from corgi.paxos.messages import Accept, Commit, Prepare
+from corgi.core.paxos.messages import Accept, Commit, Prepare
 from effort import cases
 from memory_cluster import Cluster
 

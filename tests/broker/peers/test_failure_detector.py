@@ -8,7 +8,7 @@ from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.impairments import Cause
 from corgi.base.limits import HEARTBEAT_S
 from corgi.broker.peers.failure_detector import FIRST_HEARTBEAT_S, INTERVALS_FORGIVEN, PATIENCE_MAX, FailureDetector
-from corgi.paxos.node_messages import Heartbeat, Lead
+from corgi.core.paxos.node_messages import Heartbeat, Lead
 from memory_cluster import TestClock
 
 ME, PEER, OTHER = NodeId(1), NodeId(2), NodeId(3)

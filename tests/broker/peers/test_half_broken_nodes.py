@@ -9,14 +9,14 @@ from msgspec import structs
 import corgi
 from corgi.base.ids import NodeId
 from corgi.base.impairments import Cause, Impairment
+from corgi.broker.kafka.context import KafkaContext, KafkaOptions
+from corgi.broker.kafka.table import APIS
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.broker.peers.progress import REST_GROWTH, REST_S, MachineReading
 from corgi.client.admin.health import check_health, survey
 from corgi.client.admin.progress_findings import progress_problems
-from corgi.kafka.context import KafkaContext, KafkaOptions
-from corgi.kafka.table import APIS
-from corgi.sim.limping import Limp
-from corgi.sim.network import Defect, Trouble
+from corgi.lab.sim.limping import Limp
+from corgi.lab.sim.network import Defect, Trouble
 from waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3, groups=1)]

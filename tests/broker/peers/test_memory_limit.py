@@ -9,7 +9,7 @@ from corgi.base.limits import MIB
 from corgi.base.memory import MemoryReading
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
-from corgi.paxos.node_messages import Gossip, Heartbeat
+from corgi.core.paxos.node_messages import Gossip, Heartbeat
 
 ME, PEER = NodeId(1), NodeId(2)
 

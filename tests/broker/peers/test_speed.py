@@ -5,7 +5,7 @@ import pytest
 from corgi.base.impairments import Cause
 from corgi.base.limits import KIB, MIB
 from corgi.broker.peers.speed import LASTING_WINDOWS, Speedometer
-from corgi.paxos.node_messages import Speed
+from corgi.core.paxos.node_messages import Speed
 
 FAST = Speed(sync_us=500, late_percent=0, cpu_percent=10)
 

@@ -13,9 +13,9 @@ from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.queues.dispatch.dispatcher import Dispatcher
 from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
-from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, settle
-from corgi.state.settlement_records import Settlement
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Settled, settle
+from corgi.core.state.settlement_records import Settlement
 
 KEYS = (None, b"a", b"b", b"c")
 

@@ -15,7 +15,7 @@ from corgi.broker.queues.dispatch import timed_leases
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, TimedLeases, holder_number, member_number
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RELEASE, RENEW
 from corgi.broker.queues.transitions import TRANSITIONS, Fate, State, transition
-from corgi.state.retry_table import NO_RETRIES
+from corgi.core.state.retry_table import NO_RETRIES
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import SettleMessages
 from effort import cases

@@ -16,9 +16,9 @@ from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.base.records import encode_batch
 from corgi.broker.queues import polls
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
-from corgi.delivery.values import Values
-from corgi.state import settled
-from corgi.state.settings import check_level
+from corgi.core.delivery.values import Values
+from corgi.core.state import settled
+from corgi.core.state.settings import check_level
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteRecords, DeleteTopic, Produce
 from corgi.wire.poll_messages import EndPoll, Poll
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages

@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.settlement import dead_letters, limits
-from corgi.state.settings import check_compatible
+from corgi.core.state.settings import check_compatible
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages

@@ -15,7 +15,7 @@ from corgi.broker.queues.dispatch import ready_queues, scanner
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.queues.storage import queue_files, reading
 from corgi.broker.service.scopes import BACKOFF_MIN_S
-from corgi.state import settled
+from corgi.core.state import settled
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.lookup_messages import LookUpKey
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
@@ -663,7 +663,7 @@ def test_messages_of_a_lost_batch_are_delivered_once_it_can_be_read_again(
     monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", postings)
     world = QueueCluster()
     with monkeypatch.context() as lost:
-        lost.setattr("corgi.delivery.values.Values.get", lambda *_, **__: errors.CorgiError("record-lost"))
+        lost.setattr("corgi.core.delivery.values.Values.get", lambda *_, **__: errors.CorgiError("record-lost"))
         world.publish(b"anna", b"ben")
         world.run(2.0)
     assert world.counted("key_index_damage") == 0

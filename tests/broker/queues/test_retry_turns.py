@@ -12,7 +12,7 @@ from corgi.base.queue_controls import ControlChange
 from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.queues.dispatch import ready_queues
 from corgi.broker.queues.dispatch.dispatcher import Dispatcher
-from corgi.state.settlement_records import Settlement
+from corgi.core.state.settlement_records import Settlement
 
 
 class Unordered(Model):

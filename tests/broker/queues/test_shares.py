@@ -12,6 +12,8 @@ from corgi.base.ids import TopicId
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import encode_batch
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.share import codes_of
 from corgi.broker.queues.shares.sessions import (
     ACCEPT,
     GAP,
@@ -23,9 +25,7 @@ from corgi.broker.queues.shares.sessions import (
     ShareRequest,
 )
 from corgi.broker.service.group_settings import LOCK
-from corgi.kafka.errors import Code
-from corgi.kafka.share import codes_of
-from corgi.state import settled_sets
+from corgi.core.state import settled_sets
 from corgi.wire.queue_messages import ControlQueues
 from fake_connection import Connection
 

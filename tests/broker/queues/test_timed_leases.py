@@ -11,8 +11,8 @@ from corgi.base.errors import BY_NUMBER
 from corgi.base.incarnation import history_id
 from corgi.base.queue_controls import ControlChange
 from corgi.broker.queues.settlement import leasing
-from corgi.state import settled
-from corgi.state.settlement_records import Settlement
+from corgi.core.state import settled
+from corgi.core.state.settlement_records import Settlement
 from corgi.wire.queue_messages import ControlQueues, CountQueues, SettleMessages, StillWorking, StopWork, Taken, Work
 
 pytestmark = pytest.mark.long

@@ -26,11 +26,11 @@ from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
-from corgi.delivery.turns import Turn
-from corgi.state.commands import encode_feature_level, encode_partition_open
-from corgi.state.machine import Machine
-from corgi.state.outcomes import Outcome
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.delivery.turns import Turn
+from corgi.core.state.commands import encode_feature_level, encode_partition_open
+from corgi.core.state.machine import Machine
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.wire.queue_messages import (
     SettleMessages,
     SettleMessagesReply,

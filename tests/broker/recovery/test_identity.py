@@ -4,7 +4,7 @@ import pytest
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.paxos.acceptor import Vote
+from corgi.core.paxos.acceptor import Vote
 from memory_cluster import Cluster, MemoryWal, records_of
 
 pytestmark = pytest.mark.long

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.broker.groups.group import ReplicaState
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
-from corgi.sim.injected import InjectedError
-from corgi.state.machine import Machine
+from corgi.broker.paxos_groups.group import ReplicaState
+from corgi.core.state.machine import Machine
+from corgi.lab.sim.injected import InjectedError
 from injection import connect, findings, leader_of, node_of, nodes_of, raise_injected, topic_in
 from waiting import eventually
 

@@ -10,8 +10,8 @@ from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.service.fence import Unfenced
-from corgi.state.fingerprint import fingerprint
-from corgi.state.outcomes import Outcome
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.messages import CreateTopic
 from fake_connection import Connection
 from memory_cluster import Cluster

@@ -22,11 +22,11 @@ from corgi.base.levels import Level
 from corgi.base.records import encode_batch
 from corgi.broker.replication.fencing import seal
 from corgi.broker.service.fence import Fence, Unfenced
-from corgi.paxos.messages import Forward
-from corgi.state.commands import encode_feature_level, encode_partition_open
-from corgi.state.machine import Machine
-from corgi.state.outcomes import Outcome
-from corgi.state.rules import UNSUPPORTED
+from corgi.core.paxos.messages import Forward
+from corgi.core.state.commands import encode_feature_level, encode_partition_open
+from corgi.core.state.machine import Machine
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.rules import UNSUPPORTED
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

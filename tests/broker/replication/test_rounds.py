@@ -8,8 +8,8 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, HEDGE_S, ROUND_BYTES_MAX, SMALL_ACCEPT_BYTES
-from corgi.paxos.messages import Accept, Accepted, Round
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.messages import Accept, Accepted, Round
+from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 from one_node import a_batch
 

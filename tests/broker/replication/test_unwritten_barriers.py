@@ -8,7 +8,7 @@ from corgi.base import errors
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.service.fence import Unfenced
-from corgi.paxos.messages import (
+from corgi.core.paxos.messages import (
     Accept,
     Accepted,
     AskReadSlot,
@@ -17,7 +17,7 @@ from corgi.paxos.messages import (
     Forward,
     ReadSlotFound,
 )
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

@@ -15,9 +15,9 @@ from corgi.broker.service.answers import PART_BYTES
 from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.producer_ids import COUNTER_BITS, EPOCH_MS, NODE_BITS
 from corgi.broker.service.queries import ASKED_MAX, QueryResults
-from corgi.paxos.node_messages import Answer, Question
-from corgi.sim.injected import InjectedError
-from corgi.state.consumer_groups import encode_group
+from corgi.core.paxos.node_messages import Answer, Question
+from corgi.core.state.consumer_groups import encode_group
+from corgi.lab.sim.injected import InjectedError
 from corgi.wire import messages as m
 from fake_connection import Connection
 from memory_cluster import Cluster

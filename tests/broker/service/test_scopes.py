@@ -9,7 +9,7 @@ from corgi.broker.delays import release, scheduler
 from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.scopes import BACKOFF_MAX_S, NODE, RECOVERED_S, Kind, Scope, Subject
 from corgi.broker.topics import retention
-from corgi.sim.injected import InjectedError
+from corgi.lab.sim.injected import InjectedError
 from injection import Session, connect, findings, node_of, raise_injected, set_aside, topic_in
 from waiting import eventually
 

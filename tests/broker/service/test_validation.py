@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corgi.base import levels, records
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_CODE, PARTITION_NOT_OPEN
-from corgi.state.commands import encode_feature_level
+from corgi.core.state.commands import encode_feature_level
 from one_node import OneNode, produce_of
 
 INVALID = BY_CODE["invalid-record"].number

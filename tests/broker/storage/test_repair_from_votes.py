@@ -6,8 +6,8 @@ import pytest
 
 from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
 from corgi.base.records import encode_batch
-from corgi.broker.groups.values import NOWHERE, Faulty
-from corgi.log.slots import NO_CHECKSUM
+from corgi.broker.paxos_groups.values import NOWHERE, Faulty
+from corgi.core.log.slots import NO_CHECKSUM
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

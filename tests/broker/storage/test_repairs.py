@@ -9,10 +9,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
-from corgi.broker.groups.values import Faulty
+from corgi.broker.paxos_groups.values import Faulty
 from corgi.broker.storage.repair import ASK_RETRY_S, ASKED_BYTES_MAX, UNKNOWN_BYTES
-from corgi.paxos.node_messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, SnapshotOffer
-from corgi.state.commands import encode_log_start
+from corgi.core.paxos.node_messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, SnapshotOffer
+from corgi.core.state.commands import encode_log_start
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

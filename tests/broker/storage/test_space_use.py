@@ -11,7 +11,7 @@ from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.records import encode_batch
 from corgi.broker.storage.space_use import SpaceUse, use_of
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
-from corgi.paxos.node_messages import Heartbeat, HeartbeatReply, before_level_8
+from corgi.core.paxos.node_messages import Heartbeat, HeartbeatReply, before_level_8
 from corgi.wire.frame import encode_header
 
 PLAIN = (b"key", b"value", (), 1)

@@ -7,8 +7,8 @@ from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import CLOCK_HOLD_S, RISE_AFTER_S
 from corgi.base.records import encode_batch
-from corgi.state.commands import encode_partition_open
-from corgi.state.outcomes import Outcome
+from corgi.core.state.commands import encode_partition_open
+from corgi.core.state.outcomes import Outcome
 from memory_cluster import Cluster, WrongClock
 
 GROUP, TOPIC = GroupId(0), TopicId(16)

@@ -14,8 +14,8 @@ from corgi.base.ids import CHECKPOINTS
 from corgi.base.ports import RecordKind
 from corgi.base.records import encode_batch
 from corgi.broker.time.ticks import SLOW_TICK_S, TICK_S
-from corgi.state.cursors import read_checkpoint
-from corgi.state.settlement_records import read_settlement
+from corgi.core.state.cursors import read_checkpoint
+from corgi.core.state.settlement_records import read_settlement
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import FindQueues, SettleMessages, StopWork, Work

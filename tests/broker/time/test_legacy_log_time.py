@@ -17,7 +17,7 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.limits import CLOCK_HOLD_S
 from corgi.broker.node.node import Node
-from corgi.state.commands import encode_feature_level
+from corgi.core.state.commands import encode_feature_level
 from corgi.wire.messages import InitProducer
 from fake_connection import Connection
 from memory_cluster import Cluster

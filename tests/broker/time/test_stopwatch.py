@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from corgi.base.command import CommandKind, encode_value
-from corgi.broker.groups.stopwatch import Stopwatch
+from corgi.broker.paxos_groups.stopwatch import Stopwatch
 from waiting import eventually
 
 FIRST, SECOND, RECOVERED = (encode_value(number, []) for number in range(3))

@@ -13,7 +13,7 @@ from corgi.base import levels
 from corgi.base.ids import NodeId
 from corgi.base.limits import CLOCK_HOLD_S
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
-from corgi.paxos.node_messages import Heartbeat
+from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

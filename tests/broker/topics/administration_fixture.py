@@ -14,7 +14,7 @@ from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.topics.administration import Administration
-from corgi.state.machine import Machine, Outcome
+from corgi.core.state.machine import Machine, Outcome
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo
 
 GROUPS = 4

@@ -11,7 +11,7 @@ from corgi.base import errors
 from corgi.base.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.broker.topics.reconciler import COMMANDS_IN_FLIGHT, PARTITIONS_PER_TURN, RETRY_S
-from corgi.state.commands import PARTITIONS_PER_COMMAND, decode_partition_open, encode_partition_open
+from corgi.core.state.commands import PARTITIONS_PER_COMMAND, decode_partition_open, encode_partition_open
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
 
 OPEN = CommandKind.PARTITION_OPEN

@@ -6,9 +6,9 @@ from corgi.base.chunks import SPAN_MAX
 from corgi.base.ids import Slot, TopicId
 from corgi.broker.options import NodeOptions
 from corgi.broker.topics.chunk_plan import Progress, Run, next_run
-from corgi.state.chunking import ENTRIES_MAX
-from corgi.state.index import PartitionLog
-from corgi.state.partition_transactions import PartitionTransactions
+from corgi.core.state.chunking import ENTRIES_MAX
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.partition_transactions import PartitionTransactions
 
 OPTIONS = NodeOptions(1, bytes(16), bytes(16), 1, (1,))
 KIB, MIB = 2**10, 2**20

@@ -11,14 +11,14 @@ from corgi.base.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch, sign
 from corgi.broker.topics import compaction
-from corgi.delivery.committed import gather_for_reader, readable_end
-from corgi.delivery.values import Values
-from corgi.state.compaction import Compacted, encode_compacted
-from corgi.state.fingerprint import fingerprint
-from corgi.state.index import Cleaned
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.delivery.committed import gather_for_reader, readable_end
+from corgi.core.delivery.values import Values
+from corgi.core.state.compaction import Compacted, encode_compacted
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.index import Cleaned
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 from effort import cases
 from transacted_partition import RETENTION_S, Partition
 

@@ -15,11 +15,11 @@ from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node.node import Node
 from corgi.broker.storage.space_use import SpaceUse, use_of
 from corgi.broker.topics.compaction import due
-from corgi.state.commands import encode_log_start
-from corgi.state.compaction import Compacted, NewestOffsets, encode_compacted
-from corgi.state.fingerprint import fingerprint
-from corgi.state.index import Cleaned, PartitionLog
-from corgi.state.outcomes import Outcome
+from corgi.core.state.commands import encode_log_start
+from corgi.core.state.compaction import Compacted, NewestOffsets, encode_compacted
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.index import Cleaned, PartitionLog
+from corgi.core.state.outcomes import Outcome
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

@@ -11,8 +11,8 @@ from corgi.base.job_state import JobEntry
 from corgi.base.records import encode_batch
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
 from corgi.client.transport.requests import ask_for, info_of
+from corgi.core.state.settings import check_level
 from corgi.mirror.target import Target
-from corgi.state.settings import check_level
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 from waiting import PATIENCE_S

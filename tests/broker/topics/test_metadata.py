@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from corgi.base import errors
 from corgi.base.ids import Ballot, NodeId
 from corgi.broker.service.producer_ids import EPOCH_MS, IDS_PER_MS, ProducerIds
-from corgi.delivery import limits
+from corgi.core.delivery import limits
 from corgi.wire import messages as m
 from one_node import OneNode
 

@@ -13,10 +13,10 @@ from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.base.records import encode_batch
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.topics.retention import Retention
+from corgi.core.state.chunking import encode_chunked
+from corgi.core.state.commands import encode_feature_level, encode_log_start, encode_partition_open
+from corgi.core.state.mirrored import encode_mirrored
 from corgi.mirror.batches import empty_batch
-from corgi.state.chunking import encode_chunked
-from corgi.state.commands import encode_feature_level, encode_log_start, encode_partition_open
-from corgi.state.mirrored import encode_mirrored
 from one_node import OneNode, produce_of
 
 OLD, NONE, NOW = 1000, -1, None

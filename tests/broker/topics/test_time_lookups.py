@@ -13,7 +13,7 @@ from corgi.base.records import encode_batch
 from corgi.broker.delays.batches import Batches
 from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import NEWEST, Found
-from corgi.state.time_bounds import TimeBounds
+from corgi.core.state.time_bounds import TimeBounds
 from corgi.wire import messages as m
 from one_node import Client
 from transacted_partition import Partition

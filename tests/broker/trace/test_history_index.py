@@ -14,10 +14,10 @@ from corgi.base.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.broker.trace import index, search, service
 from corgi.broker.trace.index import Builder
-from corgi.state.cursors import CheckpointKey
-from corgi.state.settled import ranges_of
-from corgi.state.settlement_records import Settlement
-from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord
+from corgi.core.state.cursors import CheckpointKey
+from corgi.core.state.settled import ranges_of
+from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord
 from corgi.wire.trace_messages import FindMessages, TraceMessages
 
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ from corgi.base.records import encode_batch, restamped
 from corgi.base.settlements import Cause
 from corgi.base.trace_records import DEAD, CommitDetail, FailedAttempt
 from corgi.broker.trace import assembly, timeline
-from corgi.state.transaction_rules import encode_marker, encode_transaction_open
+from corgi.core.state.transaction_rules import encode_marker, encode_transaction_open
 from corgi.wire.group_messages import Commit, CommitEntry
 from corgi.wire.trace_messages import RecordTrace, TraceMessages
 

@@ -9,10 +9,10 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.base.trace_records import CommitDetail
-from corgi.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, guard_producer_at
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.state.trace_notes import with_detail
+from corgi.core.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, guard_producer_at
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.trace_notes import with_detail
 from corgi.wire.trace_messages import TraceInfo, TraceMessages
 from one_node import OneNode
 

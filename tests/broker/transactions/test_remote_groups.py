@@ -8,10 +8,10 @@ from transaction_fixture import ALL, Caller, code, end_of, opened
 
 from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import GroupId, NodeId, Offset
+from corgi.broker.kafka.context import KafkaContext, KafkaOptions
+from corgi.broker.kafka.errors import Code
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.broker.transactions.record_format import Phase
-from corgi.kafka.context import KafkaContext, KafkaOptions
-from corgi.kafka.errors import Code
 from corgi.wire import delay_messages as d
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t

@@ -13,7 +13,7 @@ from corgi.base.ids import NodeId, Offset
 from corgi.broker.service.futures import Future
 from corgi.broker.transactions.in_doubt import STRAY_S
 from corgi.broker.transactions.record_format import Phase
-from corgi.state.fingerprint import fingerprint
+from corgi.core.state.fingerprint import fingerprint
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from one_node import a_batch

@@ -10,7 +10,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.record_checks import LAST_ONE
 from corgi.broker.transactions.record_format import Phase
-from corgi.state.fingerprint import fingerprint
+from corgi.core.state.fingerprint import fingerprint
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from one_node import a_batch

@@ -3,11 +3,11 @@
 import pytest
 from users_support import Client, started, token
 
-from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
+from corgi.base.auth.tokens import RECOVERY_PREFIX, digest_of
 from corgi.base.directory import Edit
 from corgi.broker.access.authority import Authority
 from corgi.broker.service.scopes import BACKOFF_MIN_S
-from corgi.sim.injected import admit_injected
+from corgi.lab.sim.injected import admit_injected
 from corgi.wire import user_messages as u
 from injection import raise_injected
 

@@ -3,8 +3,8 @@
 import pytest
 from users_support import Client, copies, started, token
 
-from corgi.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation, credential_of
 from corgi.base import directory, levels
+from corgi.base.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation, credential_of
 from corgi.base.directory import Edit
 from corgi.broker.users import changes
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.auth.providers import OutsideIdentity
+from corgi.base.auth.providers import OutsideIdentity
 from corgi.broker.service.futures import Future
 from corgi.broker.users import renewal_claims
 from corgi.wire.user_messages import ClaimRenewal

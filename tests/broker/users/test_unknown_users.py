@@ -3,9 +3,9 @@
 import pytest
 from users_support import REQUIRED, Client, started, token
 
-from corgi.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, Derivation, credential_of
-from corgi.auth.scram_client import ScramClient
-from corgi.auth.security import Security
+from corgi.base.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, Derivation, credential_of
+from corgi.base.auth.scram_client import ScramClient
+from corgi.base.auth.security import Security
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from users_support import ADMIN, Client, copies, started, token
 
-from corgi.auth.access import Access, Kind, Operation, Rule
-from corgi.auth.policy import Policy, record_of
-from corgi.auth.roles import expand
-from corgi.auth.security import Security, User
 from corgi.base import directory as limits
+from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.policy import Policy, record_of
+from corgi.base.auth.roles import expand
+from corgi.base.auth.security import Security, User
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import EMPTY, Edit
 from corgi.base.errors import BY_NUMBER, CorgiError
@@ -21,12 +21,12 @@ from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.part_names import dead_topic
 from corgi.base.trace_records import FailedAttempt
 from corgi.broker.access.attempts import FAILURE_S, FAILURES_FREE, Attempts
+from corgi.core.state.directory import Change, changed
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 from corgi.server.config import check
-from corgi.state.directory import Change, changed
-from corgi.state.fingerprint import fingerprint
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
 from corgi.wire import messages as m
 from corgi.wire import user_messages as u
 from corgi.wire.trace_messages import ReadEvents, RecordTrace

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from typing import Any
 
-from corgi.auth.access import Kind
-from corgi.auth.policy import record_of
-from corgi.auth.roles import expand, own_names
-from corgi.auth.security import Security
-from corgi.auth.tokens import digest_of
 from corgi.base import levels
+from corgi.base.auth.access import Kind
+from corgi.base.auth.policy import record_of
+from corgi.base.auth.roles import expand, own_names
+from corgi.base.auth.security import Security
+from corgi.base.auth.tokens import digest_of
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Directory, Edit, TokenRecord, UserRecord
 from corgi.base.errors import BY_NUMBER, CorgiError

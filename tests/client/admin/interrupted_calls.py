@@ -14,7 +14,7 @@ from several_writes import (
 import corgi
 from corgi.base.command import CommandKind
 from corgi.broker.replication.submitter import Submitter
-from corgi.state.schedules import Phase
+from corgi.core.state.schedules import Phase
 from virtual_cluster import VirtualCluster
 
 RECOVERY_S = 2.5

@@ -15,8 +15,8 @@ from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
 from corgi.base import levels
 from corgi.broker.queues.endings import Endings
 from corgi.client.transport.requests import route_of
+from corgi.core.state import dedup
 from corgi.integration import PollTerms, poll_leases
-from corgi.state import dedup
 from waiting import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]

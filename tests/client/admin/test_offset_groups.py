@@ -10,7 +10,7 @@ import pytest
 import corgi
 from corgi.base import levels
 from corgi.client.arguments import OwnHeaders
-from corgi.state import dedup
+from corgi.core.state import dedup
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 

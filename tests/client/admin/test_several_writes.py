@@ -26,11 +26,11 @@ from several_writes import (
 import corgi
 from corgi.base import levels
 from corgi.broker.consumers.changes import GroupChanges
+from corgi.broker.kafka.apis import delete_share_group_offsets
+from corgi.broker.kafka.errors import Code
 from corgi.broker.service.futures import Future
-from corgi.kafka.apis import delete_share_group_offsets
-from corgi.kafka.errors import Code
-from corgi.state.data_records import data_record
-from corgi.state.schedules import Schedule
+from corgi.core.state.data_records import data_record
+from corgi.core.state.schedules import Schedule
 
 
 @cache

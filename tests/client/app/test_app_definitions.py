@@ -202,7 +202,7 @@ app = corgi.App("shop", connection=corgi.connect("127.0.0.1:1"))
 @app.job(schedule="@daily")
 def sweep() -> None: ...
 assert not events and threading.active_count() == 1
-assert not any(name.startswith(("corgi.broker", "corgi.state")) for name in sys.modules)
+assert not any(name.startswith(("corgi.broker", "corgi.core")) for name in sys.modules)
 """
     subprocess.run([sys.executable, "-c", program], check=True)
 

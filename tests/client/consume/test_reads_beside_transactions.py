@@ -9,8 +9,8 @@ import corgi
 from corgi.base.records import encode_batch
 from corgi.client.publish.transactions import Identity, Part, TwoPhases
 from corgi.client.transport.requests import route_of
-from corgi.delivery import session
-from corgi.delivery.reads import Gathered
+from corgi.core.delivery import session
+from corgi.core.delivery.reads import Gathered
 from waiting import eventually
 
 FINISHED = 10

@@ -18,7 +18,7 @@ from corgi.base.records import encode_batch
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.options import LIMIT_WAIT_S, ClientOptions
 from corgi.client.core.subscriber import Start, Subscription
-from corgi.state.compaction import NewestOffsets, survivors
+from corgi.core.state.compaction import NewestOffsets, survivors
 from corgi.wire import messages as m
 
 

@@ -8,7 +8,7 @@ import pytest
 
 import corgi
 from corgi.base.errors import CorgiError, write_error
-from corgi.broker.groups import proposals
+from corgi.broker.paxos_groups import proposals
 
 
 async def error_of(call):

@@ -11,7 +11,7 @@ from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.service import end_notices
 from corgi.broker.service.futures import Future
 from corgi.client.publish.transactions import TwoPhases
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
 
 pytestmark = pytest.mark.long

@@ -10,8 +10,8 @@ from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.topics import retention
 from corgi.broker.trace.submitted_jobs import JobHistory
-from corgi.sim.checks import log_starts
-from corgi.state import ending_ranges
+from corgi.core.state import ending_ranges
+from corgi.lab.sim.checks import log_starts
 from results_support import GROUP, TOPIC, connected, stored
 
 pytestmark = pytest.mark.long

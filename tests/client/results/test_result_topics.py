@@ -8,7 +8,7 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.errors import TopicAuthorizationFailedError
 
 import corgi
-from corgi.auth.access import Kind, Operation, Rule
+from corgi.base.auth.access import Kind, Operation, Rule
 from corgi.client.admin.users import _change, _rule_edits
 from corgi.client.transport.requests import ask_for
 from corgi.testing.embedded import Broker

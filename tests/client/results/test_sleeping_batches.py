@@ -17,7 +17,7 @@ from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
 from corgi.client.results import batch_states
 from corgi.client.results.watch import ask_about
 from corgi.client.transport.requests import route_of
-from corgi.state.settled import PIECE, Settled, with_ranges
+from corgi.core.state.settled import PIECE, Settled, with_ranges
 from results_support import GROUP, TOPIC, connected, stored, upper, working
 
 pytestmark = pytest.mark.long

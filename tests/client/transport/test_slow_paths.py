@@ -20,8 +20,8 @@ from corgi.client.transport.fetching import FetchTarget, fetch
 from corgi.client.transport.requests import route_of
 from corgi.contrib.jobs.connection import Connection
 from corgi.contrib.jobs.results import ResultStore
+from corgi.lab.sim.clients.sessions import SimSession
 from corgi.mirror.kafka import connection as kafka_connection
-from corgi.sim.clients.sessions import SimSession
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,7 @@ import asyncio
 from corgi.base.records import encode_batch
 from corgi.client.publish.transactions import Part
 from corgi.client.transport.requests import route_of
-from corgi.sim.clients.offset_readers import BY_KEY, READERS, Reading, read
+from corgi.lab.sim.clients.offset_readers import BY_KEY, READERS, Reading, read
 from model.reads.rules import GROUP, KEYS, TOPIC, Entry
 from model.states import Mismatch
 from model.steps import Step, pick

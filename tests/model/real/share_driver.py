@@ -14,11 +14,11 @@ from aiokafka import AIOKafkaProducer
 
 import corgi
 from corgi.base.records import decode_batch
-from corgi.kafka.apis import incremental_alter_configs as configs
-from corgi.kafka.apis import share_acknowledge, share_fetch
-from corgi.kafka.codec import write_body
-from corgi.kafka.errors import Code
-from corgi.kafka.share import AcknowledgedPartition, AcknowledgedTopic, Range
+from corgi.broker.kafka.apis import incremental_alter_configs as configs
+from corgi.broker.kafka.apis import share_acknowledge, share_fetch
+from corgi.broker.kafka.codec import write_body
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.share import AcknowledgedPartition, AcknowledgedTopic, Range
 from corgi.mirror.kafka.messages import APIS, ClientApi, MetadataRequest, decode_response
 from model.jobs.consuming import Extend, Settle
 from model.jobs.publishing import Publish

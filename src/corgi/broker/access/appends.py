@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -23,7 +23,7 @@ from corgi.base.records import read_batch
 from corgi.broker.access.authority import Caller
 from corgi.broker.access.check import Check, Filtered, Narrowed
 from corgi.broker.access.letters import marked
-from corgi.state.topics import Topic
+from corgi.core.state.topics import Topic
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 

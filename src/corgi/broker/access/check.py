@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from corgi.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.auth.tokens import generated_name_prefix
+from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.base.auth.tokens import generated_name_prefix
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, CHECKPOINTS, FIRST_USER_TOPIC, SYSTEM_TOPIC_NAMES, TopicId

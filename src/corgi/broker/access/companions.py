@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from corgi.auth.access import Consumer
 from corgi.base import job_results, part_names
-from corgi.state.topics import Topics
+from corgi.base.auth.access import Consumer
+from corgi.core.state.topics import Topics
 
 
 def results_consumer(topics: Topics, name: str) -> Consumer | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Permission
 

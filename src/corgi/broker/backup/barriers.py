@@ -16,11 +16,11 @@ from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import SLOTS_MAX
 from corgi.broker.backup.exports import Exports
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.paxos.leader import Tenure
-from corgi.paxos.node_messages import CutReply, CutRequest, CutStep
-from corgi.state.backups import encode_barrier
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.core.paxos.leader import Tenure
+from corgi.core.paxos.node_messages import CutReply, CutRequest, CutStep
+from corgi.core.state.backups import encode_barrier
 from corgi.wire.backup_messages import PAUSE_MS_MAX
 
 REST_S = 0.02  # between two pauses of a group, so that the writes that waited for the first one go out

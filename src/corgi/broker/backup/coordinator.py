@@ -19,8 +19,8 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.paxos.node_messages import CutReply, CutRequest, CutStep
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.core.paxos.node_messages import CutReply, CutRequest, CutStep
 from corgi.wire.backup_messages import CutPart, TakeCut, TakeCutReply
 
 REQUESTS_MAX = 4

@@ -17,13 +17,13 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.service.steps import Steps
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.log.snapshot import encode_snapshot
-from corgi.state.snapshot import Capture
+from corgi.core.log.snapshot import encode_snapshot
+from corgi.core.state.snapshot import Capture
 
 LEASE_S = 60.0
 EXPORTS_MAX = 4  # per Paxos group; a further one replaces the least recently used

@@ -20,15 +20,15 @@ from corgi.broker.access.permissions import admin_only
 from corgi.broker.backup.barriers import CutBarriers
 from corgi.broker.backup.coordinator import CutCoordinator
 from corgi.broker.backup.exports import Export, Exports, Found
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.service import Service
-from corgi.paxos.node_messages import CutReply, CutRequest
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos.node_messages import CutReply, CutRequest
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.backup_messages import (
     CutAccess,
     ReadCut,

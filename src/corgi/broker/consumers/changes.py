@@ -32,12 +32,12 @@ from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import barrier, stepwise, write
-from corgi.state.commands import Owner, guard_group_at
-from corgi.state.consumer_groups import ABSENT, fence_key
-from corgi.state.cursors import NO_RESET, CursorKey, encode_checkpoint
-from corgi.state.outcomes import Outcome
-from corgi.state.settled_sets import SESSION_PROBE
-from corgi.state.settlement_records import SettledKey, encode_settlement
+from corgi.core.state.commands import Owner, guard_group_at
+from corgi.core.state.consumer_groups import ABSENT, fence_key
+from corgi.core.state.cursors import NO_RESET, CursorKey, encode_checkpoint
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled_sets import SESSION_PROBE
+from corgi.core.state.settlement_records import SettledKey, encode_settlement
 from corgi.wire.group_bounds import DATABASE_NOTE
 
 COMMANDS_COST = 3  # step cost of the two commands per unit

@@ -25,10 +25,10 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_parts
 from corgi.broker.service.validation import check_capacity, check_writable
-from corgi.state.commands import CursorGuard, guard_cursor_at
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.outcomes import Outcome
-from corgi.state.trace_notes import with_detail
+from corgi.core.state.commands import CursorGuard, guard_cursor_at
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.trace_notes import with_detail
 from corgi.wire.group_messages import Commit, CommitEntry, CommitReply
 
 NO_OFFSET = Offset(-1)

@@ -37,10 +37,10 @@ from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, failure_of, write
-from corgi.state.commands import guard_group_at
-from corgi.state.consumer_groups import ABSENT, encode_group, fence_key
-from corgi.state.coordinators import kept_in
-from corgi.state.outcomes import Outcome
+from corgi.core.state.commands import guard_group_at
+from corgi.core.state.consumer_groups import ABSENT, encode_group, fence_key
+from corgi.core.state.coordinators import kept_in
+from corgi.core.state.outcomes import Outcome
 
 Fences = dict[GroupId, int]  # the version of the fence record in each Paxos group
 Condition = Callable[[], Awaitable[None]]  # raises CorgiError to refuse a deletion

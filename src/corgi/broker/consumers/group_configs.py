@@ -46,9 +46,9 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, error_number_of, failure_of, write
-from corgi.state.commands import guard_group_at
-from corgi.state.consumer_groups import ABSENT, encode_group
-from corgi.state.coordinators import kept_in
+from corgi.core.state.commands import guard_group_at
+from corgi.core.state.consumer_groups import ABSENT, encode_group
+from corgi.core.state.coordinators import kept_in
 
 REFRESH_S = 1.0  # how long settings are cached when another node hosts their Paxos group
 RETRY_S = 0.05

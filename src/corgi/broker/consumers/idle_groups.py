@@ -15,8 +15,8 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
@@ -35,7 +35,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import failure_of, stepwise
-from corgi.state.cluster_settings import offset_expiry_ms
+from corgi.core.state.cluster_settings import offset_expiry_ms
 from corgi.wire import group_messages as g
 
 SCAN_S_MAX = 3_600.0

@@ -30,8 +30,8 @@ from corgi.broker.consumers.records import (
 )
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.state.consumer_groups import SETTINGS_PREFIX
-from corgi.state.coordinators import kept_in
+from corgi.core.state.consumer_groups import SETTINGS_PREFIX
+from corgi.core.state.coordinators import kept_in
 
 QUERY_NUMBER = 70
 

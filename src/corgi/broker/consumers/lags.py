@@ -10,8 +10,8 @@ from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import count_from
 from corgi.base.part_names import continues_bookkeeping
 from corgi.broker.service.host import PaxosGroup
-from corgi.state.index import PartitionLog
-from corgi.state.transaction_rules import control_batch
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.transaction_rules import control_batch
 
 POSITIONS_MAX = 2_000  # pairs of group and partition in one result: 5 ms
 MARKERS_MAX = 10  # trailing transaction markers that are not counted as lag

@@ -17,10 +17,10 @@ from corgi.broker.consumers.records import StoredReset
 from corgi.broker.consumers.reset_writes import append, rounds_of, targets_of, write_round
 from corgi.broker.consumers.terms import Term
 from corgi.broker.service.host import ServiceHost
-from corgi.state.cursors import CursorKey
-from corgi.state.data_records import request_entry
-from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
-from corgi.state.settlement_records import SettledKey
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.data_records import request_entry
+from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
+from corgi.core.state.settlement_records import SettledKey
 
 RESETS_MAX = 256  # remembered after their end, so that a repeated one does not interrupt the members
 

@@ -26,9 +26,9 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import QueryResults
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import write
-from corgi.state.commands import Owner, encode_owner
-from corgi.state.cursors import NEW, Cursor
-from corgi.state.topics import Topics
+from corgi.core.state.commands import Owner, encode_owner
+from corgi.core.state.cursors import NEW, Cursor
+from corgi.core.state.topics import Topics
 
 SUBMIT_TIMEOUT_S = 5.0
 QUERY_S = 5.0  # timeout for a leader's answer

@@ -27,12 +27,12 @@ from corgi.broker.consumers.records import (
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import QueryResults
-from corgi.state.consumer_groups import SETTINGS_PREFIX
-from corgi.state.coordinators import kept_in
-from corgi.state.cursors import NO_RESET, Cursor, CursorKey
-from corgi.state.machine import Machine
-from corgi.state.settled import Settled
-from corgi.state.settlement_records import SettledKey
+from corgi.core.state.consumer_groups import SETTINGS_PREFIX
+from corgi.core.state.coordinators import kept_in
+from corgi.core.state.cursors import NO_RESET, Cursor, CursorKey
+from corgi.core.state.machine import Machine
+from corgi.core.state.settled import Settled
+from corgi.core.state.settlement_records import SettledKey
 
 HELD_PER_ROW = 50
 PARTITIONS_PER_ROW = 100

@@ -13,7 +13,7 @@ from typing import Generic, NamedTuple, TypeVar
 from corgi.base import levels
 from corgi.base.levels import Level
 from corgi.base.limits import CLIENT_OUTPUT_MAX, MIB
-from corgi.state.consumer_groups import group_bytes_max
+from corgi.core.state.consumer_groups import group_bytes_max
 
 MEMBERS_BYTES_MAX = 48 * MIB  # all members of a group, each with a copy of its subscription
 HEAD_BYTES = 4096  # of a record, for the fields that describe the group

@@ -20,7 +20,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.levels import Level
-from corgi.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
+from corgi.core.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
 
 _LEVEL_2_MEMBER_FIELDS = 6
 

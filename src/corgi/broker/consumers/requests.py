@@ -12,7 +12,7 @@ from itertools import product
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
@@ -48,10 +48,10 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import for_each
-from corgi.delivery.pushes import Pushes
-from corgi.delivery.session import DeliverySession
-from corgi.state.coordinators import kept_in
-from corgi.state.cursors import NEW
+from corgi.core.delivery.pushes import Pushes
+from corgi.core.delivery.session import DeliverySession
+from corgi.core.state.coordinators import kept_in
+from corgi.core.state.cursors import NEW
 from corgi.wire import group_messages as g
 
 

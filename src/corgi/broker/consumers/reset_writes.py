@@ -24,9 +24,9 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import failure_of, stepwise, write
-from corgi.state.commands import Owner
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.commands import Owner
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 ROUND_UNITS_MAX = 128  # reset together, so that applying their commands does not block the event loop
 

@@ -4,7 +4,7 @@ The coordinator runs one reset of a consumer group at a time, in the order of th
 
 1. Check every reason for a refusal, and take the units out of the assignment.
 2. Decide, by writing a record with the targets in its own Paxos group. Its number is above any that they have.
-3. Write each target under that number (``state/reset_steps``), until it is applied or refused permanently.
+3. Write each target under that number (``core/state/reset_steps``), until it is applied or refused permanently.
    One target in each topic goes first. If a freeze refuses it, the topic stays as it is. Otherwise the others are
    promised, and a promotion that freezes the topic waits for the record to be deleted.
 4. Delete the record, and store the request's token, by which a repetition is recognised.
@@ -45,13 +45,13 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.state.commands import guard_group_at
-from corgi.state.consumer_groups import ABSENT, encode_group, fence_key, reset_key
-from corgi.state.cursors import NO_RESET, CursorKey, read_checkpoint
-from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
-from corgi.state.reset_steps import ResetStep
-from corgi.state.settlement_records import SettledKey
+from corgi.core.state.commands import guard_group_at
+from corgi.core.state.consumer_groups import ABSENT, encode_group, fence_key, reset_key
+from corgi.core.state.cursors import NO_RESET, CursorKey, read_checkpoint
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
+from corgi.core.state.reset_steps import ResetStep
+from corgi.core.state.settlement_records import SettledKey
 
 RETRY_S = 0.05  # the first delay after a failed write; it doubles
 RETRY_S_MAX = 2.0

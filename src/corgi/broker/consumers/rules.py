@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.broker.access.appends import may_append_all
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, positions

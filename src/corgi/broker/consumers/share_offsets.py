@@ -23,9 +23,9 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.waits import write
-from corgi.state.commands import guard_group_at
-from corgi.state.consumer_groups import ABSENT, fence_key
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.commands import guard_group_at
+from corgi.core.state.consumer_groups import ABSENT, fence_key
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 CONFIRM_S = 10.0
 

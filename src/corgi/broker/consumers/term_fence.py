@@ -17,8 +17,8 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.waits import submit
-from corgi.state.commands import CoordinatorTerm, encode_coordinator_term
-from corgi.state.rules import UNSUPPORTED
+from corgi.core.state.commands import CoordinatorTerm, encode_coordinator_term
+from corgi.core.state.rules import UNSUPPORTED
 
 Q = TypeVar("Q")
 R = TypeVar("R")

@@ -46,10 +46,10 @@ from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import stepwise, write
-from corgi.state.commands import CoordinatorTerm, guard_group_at
-from corgi.state.consumer_groups import encode_group, reset_key
-from corgi.state.coordinators import kept_in
-from corgi.state.outcomes import Outcome
+from corgi.core.state.commands import CoordinatorTerm, guard_group_at
+from corgi.core.state.consumer_groups import encode_group, reset_key
+from corgi.core.state.coordinators import kept_in
+from corgi.core.state.outcomes import Outcome
 
 MEMORY_PATIENCE_S = 1.0  # timeout for memory groups, where a majority may have lost its votes
 UNSEEN_RETRY_S = 5.0  # between queries to stalled Paxos groups

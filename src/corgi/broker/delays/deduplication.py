@@ -8,8 +8,8 @@ from hashlib import blake2b
 
 from msgspec.structs import asdict
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId
@@ -31,12 +31,12 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import write
-from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
-from corgi.state.outcomes import Outcome
-from corgi.state.timer_keys import is_topic_key, name_holders, new_key, public_id
-from corgi.state.timers import encode_timer
-from corgi.state.unique_names import has_ended, name_key, plain_messages
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.timer_keys import is_topic_key, name_holders, new_key, public_id
+from corgi.core.state.timers import encode_timer
+from corgi.core.state.unique_names import has_ended, name_key, plain_messages
 from corgi.wire.dedup_messages import FreeDedupId, FreeDedupIdReply, PublishOnce, PublishOnceReply
 
 DUPLICATE = BY_CODE["duplicate"].number

@@ -36,10 +36,10 @@ from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
 from corgi.broker.service.waits import barrier, write
-from corgi.state.commands import guard_timers_at
-from corgi.state.timer_keys import current_key, own_id
-from corgi.state.timer_table import NamedTimer
-from corgi.state.timers import encode_ended
+from corgi.core.state.commands import guard_timers_at
+from corgi.core.state.timer_keys import current_key, own_id
+from corgi.core.state.timer_table import NamedTimer
+from corgi.core.state.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
 
 FIRED_MAX = 20_000  # timers in one request

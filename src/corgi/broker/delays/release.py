@@ -32,12 +32,12 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
 from corgi.broker.service.timer_messages import TimerMessages
-from corgi.delivery.values import Values
-from corgi.state.commands import guard_producer_at, guard_timers_at
-from corgi.state.outcomes import Outcome
-from corgi.state.timer_keys import public_id
-from corgi.state.timer_table import Timer, due_ms_of, firing_key, id_of
-from corgi.state.timers import encode_ended
+from corgi.core.delivery.values import Values
+from corgi.core.state.commands import guard_producer_at, guard_timers_at
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.timer_keys import public_id
+from corgi.core.state.timer_table import Timer, due_ms_of, firing_key, id_of
+from corgi.core.state.timers import encode_ended
 
 WHOLE = [guard_producer_at(0, 0)]  # a guard that always holds, and makes a command atomic
 TIMERS_PER_COMMAND = 400

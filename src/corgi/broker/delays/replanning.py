@@ -18,9 +18,9 @@ from corgi.base.ids import Ballot, GroupId
 from corgi.base.limits import CLOCK_STEP_MS
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.data_records import data_record
-from corgi.state.outcomes import Outcome
-from corgi.state.schedules import Fired, Schedule
+from corgi.core.state.data_records import data_record
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.schedules import Fired, Schedule
 
 CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0

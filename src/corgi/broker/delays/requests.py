@@ -10,8 +10,8 @@ from itertools import islice
 
 import msgspec
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
@@ -42,13 +42,13 @@ from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
-from corgi.state.commands import guard_timers_at
-from corgi.state.data_records import request_entry
-from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
-from corgi.state.outcomes import Outcome
-from corgi.state.timer_keys import key_of, name_holders, own_id, public_id
-from corgi.state.timer_table import id_of
-from corgi.state.timers import encode_ended, encode_timer
+from corgi.core.state.commands import guard_timers_at
+from corgi.core.state.data_records import request_entry
+from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.timer_keys import key_of, name_holders, own_id, public_id
+from corgi.core.state.timer_table import id_of
+from corgi.core.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
 _DUPLICATE = BY_CODE["duplicate"].number

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.ids import TopicId
 from corgi.broker.access.appends import admitted
 from corgi.broker.access.check import Check, Narrowed

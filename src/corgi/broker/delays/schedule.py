@@ -14,7 +14,7 @@ from heapq import heappop, heappush
 
 from corgi.base.ids import TopicId
 from corgi.broker.service.steps import STEP
-from corgi.state.timer_table import FrozenTimers
+from corgi.core.state.timer_table import FrozenTimers
 
 WINDOW_TIMERS = 5_000  # after a fill; new timers may double it
 

@@ -32,8 +32,8 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.state.data_records import data_record
-from corgi.state.schedules import Phase, Schedule, Transition
+from corgi.core.state.data_records import data_record
+from corgi.core.state.schedules import Phase, Schedule, Transition
 
 CLOCK_STEP_MS = 60_000  # a published time that is further in the future comes from clocks that were set back since
 

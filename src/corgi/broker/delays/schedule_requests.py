@@ -10,8 +10,8 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import first_time_ms
 from corgi.base.declarations import Cron, Origin
@@ -35,9 +35,9 @@ from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import Deadline, write
-from corgi.state.data_records import data_record
-from corgi.state.schedules import Deleted, Missed, Schedule
-from corgi.state.topics import Topic
+from corgi.core.state.data_records import data_record
+from corgi.core.state.schedules import Deleted, Missed, Schedule
+from corgi.core.state.topics import Topic
 from corgi.wire import schedule_messages as s
 
 

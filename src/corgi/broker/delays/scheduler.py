@@ -23,9 +23,9 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, failure_of
-from corgi.state.data_records import data_record
-from corgi.state.outcomes import Outcome
-from corgi.state.schedules import Fired, Phase, Schedule, ScheduleKey
+from corgi.core.state.data_records import data_record
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.schedules import Fired, Phase, Schedule, ScheduleKey
 
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_MS = 250

@@ -31,11 +31,11 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
-from corgi.state.commands import guard_timers_at
-from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, DedupEntry
-from corgi.state.timer_keys import new_key, public_id
-from corgi.state.timers import encode_ended, encode_timer
+from corgi.core.state.commands import guard_timers_at
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import ID_BYTES, DedupEntry
+from corgi.core.state.timer_keys import new_key, public_id
+from corgi.core.state.timers import encode_ended, encode_timer
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply, StoredBatch, TimedBatch
 

@@ -10,18 +10,18 @@ from __future__ import annotations
 
 from corgi.base.gossip import Kind, Packet, Status
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.roster import Roster
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.gossip.membership import Membership
-from corgi.gossip.probes import PROBE_S
-from corgi.paxos.node_messages import Gossip
+from corgi.core.gossip.membership import Membership
+from corgi.core.gossip.probes import PROBE_S
+from corgi.core.paxos.node_messages import Gossip
 
 DELAY_S = 1.0  # the assumed limit on the age of a packet, which has no echo
 ROUNDS_VALID = 2  # a clock counts for as long as this many probes of every member take

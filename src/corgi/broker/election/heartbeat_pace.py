@@ -19,9 +19,9 @@ from collections.abc import Collection
 
 from corgi.base import levels
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_PAUSE_S, URGENT_HEARTBEAT_S
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
-from corgi.gossip.probes import PROBE_S
+from corgi.core.gossip.probes import PROBE_S
 
 PUNCTUAL_S = 1.0  # how long after a stall a node takes no slack
 URGENT_NEIGHBOURS_MAX = 2  # with more neighbours, urgent heartbeats cost as much as a light load

@@ -17,8 +17,8 @@ from corgi.base.limits import ECHO_APART_S
 from corgi.broker.election.heartbeat_pace import HeartbeatPace
 from corgi.broker.election.lead_table import LeadTable
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import NEVER, FailureDetector, PeerView
 from corgi.broker.peers.progress import Progress
 from corgi.broker.recovery.backfill import Backfill
@@ -26,7 +26,7 @@ from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.node_messages import Flow, Heartbeat, HeartbeatReply
+from corgi.core.paxos.node_messages import Flow, Heartbeat, HeartbeatReply
 
 BUSY_AFTER_S = 0.1  # a command that waits for less is answered before any timeout
 CLOCK_VALID_S = 1.0  # for how long the clock in a heartbeat counts

@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base.ids import GroupId, NodeId, Slot, ballot_node
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
-from corgi.paxos.leader_view import UNHEARD
-from corgi.paxos.node_messages import Lead
+from corgi.core.paxos.leader_view import UNHEARD
+from corgi.core.paxos.node_messages import Lead
 
 
 class LeadTable:

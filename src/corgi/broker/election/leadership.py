@@ -15,15 +15,15 @@ from __future__ import annotations
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.objects import Reach
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.roster import Roster
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.progress import Progress
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.state.offloading import uses_objects
+from corgi.core.state.offloading import uses_objects
 
 STOP_PATIENCE_S = 3.0  # default time limit of a graceful shutdown; a server passes its stop_timeout_ms
 LACK_PATIENCE_S = 1.0  # how long a node with a full disk may lag in the group that hosts topic metadata

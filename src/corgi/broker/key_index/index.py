@@ -21,7 +21,7 @@ from corgi.base.ports import DerivedFiles
 from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.key_index.runs import Run
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
 
 UNREADABLE = 0  # the hash of a message whose batch is damaged on every replica
 NOT_WANTED = Offset(2**63 - 1)

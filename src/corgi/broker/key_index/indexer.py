@@ -26,9 +26,9 @@ from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.merging import choose_merge, merge
 from corgi.broker.key_index.runs import Run, StalledRun
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.delivery.turns import Job, Turn
-from corgi.delivery.values import Values
-from corgi.state.index import Entry
+from corgi.core.delivery.turns import Job, Turn
+from corgi.core.delivery.values import Values
+from corgi.core.state.index import Entry
 
 SUFFIX = ".keys"
 RECORD_COST = 256  # indexing a record takes about as long as delivering this many bytes

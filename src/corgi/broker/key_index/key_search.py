@@ -13,8 +13,8 @@ from corgi.base.records import read_batch
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.delivery.values import Values
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.delivery.values import Values
+from corgi.core.state.index import Entry, PartitionLog
 from corgi.wire.lookup_messages import KeyRecord
 
 REPLY_BYTES_MAX = MIB  # unless a single message is larger

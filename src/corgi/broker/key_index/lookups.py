@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
@@ -30,9 +30,9 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.delivery.committed import readable_end
-from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
+from corgi.core.delivery.committed import readable_end
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.lookup_messages import KeyRecord, LookUpKey, LookUpKeyReply
 
 LOOKUPS_PER_CLIENT = 20_000

@@ -14,7 +14,7 @@ from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.futures import Future
 from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
 from corgi.wire.lookup_messages import KeyRecord
 
 EAGER_STEPS = 4  # the indexer needs only a step for the last few messages, which is much less than a sleep

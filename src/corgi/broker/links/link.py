@@ -11,8 +11,8 @@ from corgi.broker.links.lanes import Lane, Lanes, Waiting
 from corgi.broker.links.parts import Reassembly, last_part
 from corgi.broker.links.transit import Transit
 from corgi.broker.options import NodeOptions
-from corgi.paxos.node_messages import Flow, Part
-from corgi.paxos.window import Window
+from corgi.core.paxos.node_messages import Flow, Part
+from corgi.core.paxos.window import Window
 
 QUEUE_S = 0.15  # how long bytes may be in flight beyond a round trip. A heartbeat interval is a part of it
 VOTE_DELAY_S = 0.5  # how long a vote may take beyond a round trip

@@ -26,8 +26,8 @@ from corgi.base.ports import Clock, Message, Network
 from corgi.broker.links.lanes import NO_GROUP
 from corgi.broker.links.link import Link
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import Accepted, Learn, Learned, Round
-from corgi.paxos.node_messages import (
+from corgi.core.paxos.messages import Accepted, Learn, Learned, Round
+from corgi.core.paxos.node_messages import (
     AskSnapshot,
     Flow,
     Gossip,

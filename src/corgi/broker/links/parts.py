@@ -8,9 +8,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.ports import Message
 from corgi.broker.links.lanes import COPIES, VALUES
-from corgi.paxos.catalog import PEER_TYPES
-from corgi.paxos.messages import PeerMessage
-from corgi.paxos.node_messages import Part
+from corgi.core.paxos.catalog import PEER_TYPES
+from corgi.core.paxos.messages import PeerMessage
+from corgi.core.paxos.node_messages import Part
 
 _DECODERS = {number: msgspec.msgpack.Decoder(kind) for number, kind in PEER_TYPES.items() if kind is not Part}
 

@@ -15,7 +15,7 @@ from collections import deque
 from math import inf
 
 from corgi.base.ids import GroupId
-from corgi.paxos.node_messages import Flow
+from corgi.core.paxos.node_messages import Flow
 
 MARKS_MAX = 1024
 HANDLING_S = 0.05  # from the arrival of a message until its answer is queued, if no disk is involved

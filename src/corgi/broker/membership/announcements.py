@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.replica_sets import ReplicaSets
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.paxos.node_messages import Announce, Announcement, before_level_8
+from corgi.core.paxos.node_messages import Announce, Announcement, before_level_8
 
 CHECK_S = 0.1
 REPEAT_MAX_S = 3.2

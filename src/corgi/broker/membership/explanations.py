@@ -11,7 +11,7 @@ from corgi.base.formatting import format_bytes
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.balance import Scale
 from corgi.broker.membership.move_plan import Plan
-from corgi.paxos.node_messages import GroupLoad
+from corgi.core.paxos.node_messages import GroupLoad
 from corgi.wire.node_messages import ListNodesReply, ReplicaMove
 
 

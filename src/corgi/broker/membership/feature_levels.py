@@ -25,14 +25,14 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.incarnation import UPGRADED
 from corgi.base.levels import Level
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
 from corgi.broker.membership.roster import Roster
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.node_messages import FeatureLevel
-from corgi.state.commands import encode_feature_level
-from corgi.state.nodes import encode_changes, incarnation_change
+from corgi.core.paxos.node_messages import FeatureLevel
+from corgi.core.state.commands import encode_feature_level
+from corgi.core.state.nodes import encode_changes, incarnation_change
 
 CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0

@@ -17,10 +17,10 @@ from msgspec.structs import astuple
 from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import GROUPS_MAX
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.node_messages import GroupLoad, LoadReport
+from corgi.core.paxos.node_messages import GroupLoad, LoadReport
 
 SAMPLES = 30  # per smoothing time
 PEAK_WINDOW = 300  # in smoothing times: 25 hours by default

@@ -18,14 +18,14 @@ from msgspec.structs import astuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Position, Slot
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.applier import Applier
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.node_messages import AskMeta, MetaUpdate
-from corgi.state.catalog import Update
-from corgi.state.nodes import View
+from corgi.core.paxos.node_messages import AskMeta, MetaUpdate
+from corgi.core.state.catalog import Update
+from corgi.core.state.nodes import View
 
 OF_NODES = GroupId(0xFFFE)  # the group field of a NODE record that holds the nodes from `__meta`
 ASK_AGAIN_S = 0.1

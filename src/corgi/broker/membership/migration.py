@@ -27,20 +27,20 @@ from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, ballot_node
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.values import Values
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.membership.promised_copies import PromisedCopies
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.paxos.messages import Learn
-from corgi.paxos.node_messages import Announce, Announcement
+from corgi.core.paxos.messages import Learn
+from corgi.core.paxos.node_messages import Announce, Announcement
 
 CHECK_S = 0.1
 

@@ -23,7 +23,7 @@ from corgi.broker.membership.move_plan import REASONS, Facts, GroupFacts, Plan
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
-from corgi.state.nodes import (
+from corgi.core.state.nodes import (
     Change,
     GroupPlacement,
     NodeRecord,

@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.node_names import default_name, is_invited_name
 from corgi.broker.options import NodeOptions
-from corgi.state.nodes import View
+from corgi.core.state.nodes import View
 
 
 class NodeNames:

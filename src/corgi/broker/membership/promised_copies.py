@@ -23,12 +23,12 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.node_messages import CopyKept, KeepCopy
+from corgi.core.paxos.node_messages import CopyKept, KeepCopy
 
 OF_COPIES = GroupId(0xFFFD)  # the group field of a NODE record that holds promises, as (group, ballot)
 _NEW, _REPEATED = Slot(1), Slot(0)  # its slot field: whether it answers a request, or begins a segment

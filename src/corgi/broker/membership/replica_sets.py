@@ -21,13 +21,13 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX, encode_change
 from corgi.base.stop_check import LAG_S_MAX
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
 from corgi.broker.membership.unpromised_copies import UnpromisedCopies
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.node_messages import CopyKept, KeepCopy
+from corgi.core.paxos.node_messages import CopyKept, KeepCopy
 
 LAG_SLOTS = 256  # allowed lag of a new member; heartbeats are a few milliseconds old
 REPEAT_S = 0.25  # between requests for a promise

@@ -22,8 +22,8 @@ from typing import Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
 from corgi.base import errors, levels
+from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import META, GroupId, NodeId
@@ -48,8 +48,8 @@ from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.state.cluster_settings import CLUSTER_SETTINGS, available, check_cluster_settings
-from corgi.state.nodes import (
+from corgi.core.state.cluster_settings import CLUSTER_SETTINGS, available, check_cluster_settings
+from corgi.core.state.nodes import (
     NODE_ID_MAX,
     Change,
     GroupPlacement,
@@ -65,7 +65,7 @@ from corgi.state.nodes import (
     settings_change,
     unchanged_since,
 )
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.node_messages import (
     ClusterNode,
     ConfigureCluster,

@@ -14,15 +14,15 @@ from dataclasses import replace
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import NODES_MAX
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.announcements import Announcements
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.repair import Repairs
-from corgi.paxos.node_messages import PeerHello
-from corgi.state.nodes import GroupPlacement, NodeRecord, View
+from corgi.core.paxos.node_messages import PeerHello
+from corgi.core.state.nodes import GroupPlacement, NodeRecord, View
 
 
 class Roster:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId, Slot, ballot_node
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.group import Group
 
 
 class UnpromisedCopies:

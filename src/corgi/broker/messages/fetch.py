@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OFFSET_OUT_OF_RANGE, TIMEOUT, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
@@ -21,10 +21,10 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.delivery.limits import POLL_BYTES_MAX
-from corgi.delivery.parts import Part, PartAnswer
-from corgi.delivery.polls import Answer, Polls
-from corgi.delivery.watchlists import Watchlist
+from corgi.core.delivery.limits import POLL_BYTES_MAX
+from corgi.core.delivery.parts import Part, PartAnswer
+from corgi.core.delivery.polls import Answer, Polls
+from corgi.core.delivery.watchlists import Watchlist
 from corgi.wire.messages import Fetch, FetchReply
 
 WAIT_S_MAX = 300.0

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 
-from corgi.auth.access import Kind, Operation
 from corgi.base import errors, job_state, levels
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
@@ -32,9 +32,9 @@ from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
 from corgi.broker.service.timer_messages import TimerMessages
-from corgi.delivery.values import Values
-from corgi.state.job_changes import NOTHING, JobVersion, NewTimer, capture, changes, copied_timer
-from corgi.state.schedules import Phase, Schedule
+from corgi.core.delivery.values import Values
+from corgi.core.state.job_changes import NOTHING, JobVersion, NewTimer, capture, changes, copied_timer
+from corgi.core.state.schedules import Phase, Schedule
 from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply
 
 FEEDS_MAX = 1_024

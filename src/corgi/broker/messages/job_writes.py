@@ -8,8 +8,8 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from corgi.auth.access import Kind, Operation
 from corgi.base import job_state, levels
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import CommandKind
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
@@ -31,9 +31,9 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch
 from corgi.broker.service.waits import submit
-from corgi.state.copied_jobs import encode_copied_jobs
-from corgi.state.timer_keys import is_topic_key, name_holders, new_key
-from corgi.state.timers import timer_record
+from corgi.core.state.copied_jobs import encode_copied_jobs
+from corgi.core.state.timer_keys import is_topic_key, name_holders, new_key
+from corgi.core.state.timers import timer_record
 from corgi.wire.job_state_messages import WriteJobState
 from corgi.wire.mirror_messages import WriteMirrorReply
 

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 import crc32c
 import msgspec
 
-from corgi.auth.access import Kind, Operation
 from corgi.base import errors, levels, mirrors
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.batch import CRC_FROM
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
@@ -32,12 +32,12 @@ from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import submit
-from corgi.state.group_state import GroupState
-from corgi.state.index import MirrorState, PartitionLog
-from corgi.state.mirror_state import EarlyJobs, EarlyOffsets, cursor_name
-from corgi.state.mirrored import encode_mirrored, place_batches
-from corgi.state.outcomes import Outcome
-from corgi.state.settled import Settled
+from corgi.core.state.group_state import GroupState
+from corgi.core.state.index import MirrorState, PartitionLog
+from corgi.core.state.mirror_state import EarlyJobs, EarlyOffsets, cursor_name
+from corgi.core.state.mirrored import encode_mirrored, place_batches
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled import Settled
 from corgi.wire.mirror_messages import (
     DescribeMirror,
     DescribeMirrorReply,

@@ -50,8 +50,8 @@ from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.topic_sizes import TopicFullError
 from corgi.broker.service.validation import check_capacity, check_writable, is_resend
-from corgi.state.commands import guard_producer_at
-from corgi.state.outcomes import AppendResult, Outcome
+from corgi.core.state.commands import guard_producer_at
+from corgi.core.state.outcomes import AppendResult, Outcome
 from corgi.wire.messages import Produce, ProduceReply
 
 ACKS_NONE = 0

@@ -34,11 +34,11 @@ from corgi.base.limits import PRODUCER_IDLE_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
-from corgi.state.cluster_settings import transactional_id_expiry_ms
-from corgi.state.commands import encode_producers_expired
-from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
-from corgi.state.transactions import Fence
+from corgi.core.state.cluster_settings import transactional_id_expiry_ms
+from corgi.core.state.commands import encode_producers_expired
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.transactions import Fence
 
 LEVEL = Level(2)
 SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default

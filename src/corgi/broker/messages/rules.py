@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.ids import TopicId
 from corgi.broker.access.check import Check
 from corgi.wire import messages as m

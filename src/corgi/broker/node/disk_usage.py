@@ -8,9 +8,9 @@ from heapq import nlargest
 from operator import itemgetter
 
 from corgi.base.ids import SYSTEM_TOPIC_NAMES, TopicId
-from corgi.broker.groups.group import Group
-from corgi.state.catalog import Catalog
-from corgi.state.topic_size import partition_size
+from corgi.broker.paxos_groups.group import Group
+from corgi.core.state.catalog import Catalog
+from corgi.core.state.topic_size import partition_size
 from corgi.wire.messages import DiskUsage
 
 RECENT_MS = 3_600_000

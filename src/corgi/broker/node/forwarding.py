@@ -6,14 +6,14 @@ from collections import deque
 
 from corgi.base.command import peek_command, split_commands
 from corgi.base.ids import NodeId
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.remote_outcomes import outcomes_of
 from corgi.broker.membership.meta_sync import MetaSync
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.remote_outcomes import outcomes_of
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import Forward, ForwardRefused
-from corgi.paxos.node_messages import Outcomes
+from corgi.core.paxos.messages import Forward, ForwardRefused
+from corgi.core.paxos.node_messages import Outcomes
 
 EARLY_MAX = 256  # Outcomes messages that wait for a `__meta` update; beyond this, commands are forwarded again
 

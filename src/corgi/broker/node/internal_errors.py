@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from corgi.base.ids import GroupId
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.service.scopes import Kind, Scopes
 from corgi.wire.messages import SetAside
 

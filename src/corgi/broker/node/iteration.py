@@ -6,7 +6,6 @@ from math import inf
 
 from corgi.broker.backup.service import Backups
 from corgi.broker.election.heartbeats import Heartbeats
-from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
 from corgi.broker.node.maintenance import Maintenance
 from corgi.broker.node.parts import ReplicationParts
@@ -14,6 +13,7 @@ from corgi.broker.node.paxos_host import PaxosHost
 from corgi.broker.node.requests import Requests
 from corgi.broker.node.services import Services
 from corgi.broker.node.timers import Timers
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
 from corgi.broker.service.scopes import NODE
 from corgi.broker.storage.snapshots import Snapshotter
 

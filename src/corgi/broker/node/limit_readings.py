@@ -21,10 +21,10 @@ from corgi.broker.consumers.classic.group import JOINED_PERCENT, ClassicGroup
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.node.services import Services
 from corgi.broker.service.host import PaxosGroup
-from corgi.state.retry_table import NO_RETRIES
-from corgi.state.settled import Settled
-from corgi.state.settlement_records import SettledKey
-from corgi.state.unique_names import has_ended
+from corgi.core.state.retry_table import NO_RETRIES
+from corgi.core.state.settled import Settled
+from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.unique_names import has_ended
 
 FEW_SETTINGS = 8  # a topic with no more than these is far from its limits on labels
 

@@ -20,7 +20,7 @@ from corgi.broker.node.limit_readings import LedGroup, Reading
 from corgi.broker.node.services import Services
 from corgi.broker.queues.shares import service as shares
 from corgi.broker.service.barriers import META_GROUP
-from corgi.state import (
+from corgi.core.state import (
     cursors,
     dedup,
     nodes,

@@ -15,18 +15,18 @@ from corgi.base.ports import (
     RecordKind,
 )
 from corgi.broker.election.heartbeats import Heartbeats
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.values import Values
 from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.promised_copies import OF_COPIES, PromisedCopies
 from corgi.broker.node.iteration import Iteration
 from corgi.broker.node.maintenance import Maintenance
 from corgi.broker.node.parts import MembershipParts
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.replication.rounds import Rounds
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.paxos.messages import Accepted
+from corgi.core.paxos.messages import Accepted
 
 
 class LogEvents:

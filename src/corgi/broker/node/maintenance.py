@@ -10,9 +10,9 @@ from typing import Protocol
 
 from corgi.base.ids import Position
 from corgi.base.ports import LogRecord
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.values import Values
 from corgi.broker.node.hooks import Hook, run_timers
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.snapshot_install import SnapshotInstaller
 from corgi.broker.recovery.stopped_groups import StoppedGroups

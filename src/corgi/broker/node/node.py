@@ -39,16 +39,6 @@ from corgi.broker.backup.exports import Exports
 from corgi.broker.backup.service import Backups
 from corgi.broker.election.heartbeats import Heartbeats
 from corgi.broker.election.leadership import STOP_PATIENCE_S
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.known_sets import KnownSets
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.object_cache import ObjectCache
-from corgi.broker.groups.object_catalog import ObjectCatalog
-from corgi.broker.groups.object_stores import ObjectStores
-from corgi.broker.groups.proposals import Proposals
-from corgi.broker.groups.stopwatch import Stopwatch
-from corgi.broker.groups.values import Values
 from corgi.broker.node.hooks import Hook
 from corgi.broker.node.iteration import Iteration
 from corgi.broker.node.log_events import LogEvents
@@ -61,18 +51,28 @@ from corgi.broker.node.services import Services
 from corgi.broker.node.status import status_reply
 from corgi.broker.node.timers import Timers
 from corgi.broker.options import NodeOptions
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.known_sets import KnownSets
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.object_cache import ObjectCache
+from corgi.broker.paxos_groups.object_catalog import ObjectCatalog
+from corgi.broker.paxos_groups.object_stores import ObjectStores
+from corgi.broker.paxos_groups.proposals import Proposals
+from corgi.broker.paxos_groups.stopwatch import Stopwatch
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.steps import Steps
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.legacy_log_time import LogTimeCorrector
 from corgi.broker.time.ticks import Ticks
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.catalog import PEER_VERSION
-from corgi.paxos.messages import PeerMessage
-from corgi.paxos.quorum import NOBODY, Members
-from corgi.paxos.replica import Replica
-from corgi.state.catalog import Catalog
-from corgi.state.machine import Machine
+from corgi.core.paxos.catalog import PEER_VERSION
+from corgi.core.paxos.messages import PeerMessage
+from corgi.core.paxos.quorum import NOBODY, Members
+from corgi.core.paxos.replica import Replica
+from corgi.core.state.catalog import Catalog
+from corgi.core.state.machine import Machine
 from corgi.wire.messages import StatusReply
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corgi.base.ids import GroupId
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.paxos_groups.context import NodeContext
 
 
 class OverdueDeadlines:

@@ -14,11 +14,6 @@ from corgi.base.ports import (
 )
 from corgi.broker.election.gossip import GossipDriver
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.known_sets import KnownSets
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.values import Values
 from corgi.broker.membership.announcements import Announcements
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.loads import GroupLoads
@@ -27,6 +22,11 @@ from corgi.broker.membership.migration import Migration
 from corgi.broker.membership.promised_copies import PromisedCopies
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.roster import Roster
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.known_sets import KnownSets
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.progress import Progress
 from corgi.broker.recovery.backfill import Backfill

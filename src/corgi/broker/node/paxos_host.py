@@ -9,9 +9,9 @@ from corgi.base.limits import SMALL_ACCEPT_BYTES, UNWRITTEN_BYTES_MAX
 from corgi.base.ports import LogRecord
 from corgi.base.stop_check import LAG_S_MAX
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.values import Values
 from corgi.broker.links.link import vote_window
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.lag import Lag
 from corgi.broker.recovery.identity import Identity
@@ -20,8 +20,8 @@ from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.rounds import Rounds
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.elapsed import ElapsedTime
-from corgi.paxos.window import Window
-from corgi.state.commands import encode_epoch
+from corgi.core.paxos.window import Window
+from corgi.core.state.commands import encode_epoch
 
 
 class PaxosHost:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from corgi.base.ids import NodeId
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.paxos.messages import (
+from corgi.core.paxos.messages import (
     Accept,
     Accepted,
     Commit,

@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import NodeId
 from corgi.base.limits import GROUPS_MAX
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.service.peer_handlers import PeerHandler, PeerReceiver
-from corgi.paxos.messages import AskReadSlot, Forward, ForwardRefused, PeerMessage, ReadSlotFound, Rejoin, Rejoined
-from corgi.paxos.node_messages import (
+from corgi.core.paxos.messages import AskReadSlot, Forward, ForwardRefused, PeerMessage, ReadSlotFound, Rejoin, Rejoined
+from corgi.core.paxos.node_messages import (
     AskSnapshot,
     CutReply,
     Outcomes,

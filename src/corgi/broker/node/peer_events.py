@@ -10,8 +10,6 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import URGENT_HEARTBEAT_S
 from corgi.broker.backup.service import Backups
 from corgi.broker.election.heartbeats import Heartbeats
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.node.forwarding import Forwarding
 from corgi.broker.node.iteration import Iteration
 from corgi.broker.node.parts import ElectionParts, MembershipParts, RecoveryParts, ReplicationParts, StorageParts
@@ -22,12 +20,14 @@ from corgi.broker.node.services import Services
 from corgi.broker.node.short_path import ShortPath
 from corgi.broker.node.supervised_peers import SupervisedPeers
 from corgi.broker.node.timers import Timers
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.messages import Accept, Accepted, PeerMessage, Round
-from corgi.paxos.node_messages import Gossip, Heartbeat, Part
+from corgi.core.paxos.messages import Accept, Accepted, PeerMessage, Round
+from corgi.core.paxos.node_messages import Gossip, Heartbeat, Part
 
 
 class PeerEvents:

@@ -19,8 +19,8 @@ from corgi.base.stop_check import (
     certificate_blockers,
     stop_blockers,
 )
-from corgi.broker.groups.group import Group
 from corgi.broker.node.node import Node
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import NEVER
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Protocol
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.levels import Level
@@ -36,9 +36,6 @@ from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.delays.splitting import Splitter
 from corgi.broker.delays.together import PublishingTogether
 from corgi.broker.election.liveness import LivenessChecks
-from corgi.broker.groups.object_reads import ObjectReads
-from corgi.broker.groups.object_stores import ObjectStores
-from corgi.broker.groups.values import Values
 from corgi.broker.key_index.first_values import FirstValues
 from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.newest import NewestMessages
@@ -59,6 +56,9 @@ from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.node_requests import NodeRequests
 from corgi.broker.objects.requests import StoreRequests
 from corgi.broker.objects.service import ObjectStorage
+from corgi.broker.paxos_groups.object_reads import ObjectReads
+from corgi.broker.paxos_groups.object_stores import ObjectStores
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.broker.queues.endings import Endings
@@ -141,7 +141,7 @@ from corgi.broker.users.events import OwnEvents
 from corgi.broker.users.guard import Guard
 from corgi.broker.users.renewal_claims import ClaimTable, RenewalClaims
 from corgi.broker.users.service import Users
-from corgi.paxos.messages import PeerMessage
+from corgi.core.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
 
 # The kinds of queries that nodes send to each other.

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.broker.groups.context import NodeContext
 from corgi.broker.node.paxos_messages import SMALL_VALUE_BYTES
 from corgi.broker.node.peer_dispatch import PeerDispatch
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.paxos.messages import Accept, Accepted, Round
+from corgi.core.paxos.messages import Accept, Accepted, Round
 
 _NO_PAYLOAD = memoryview(b"")
 

@@ -7,8 +7,6 @@ from typing import Protocol
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import DISK_WARNING_S
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.values import Values
 from corgi.broker.node.disk_usage import disk_usage
 from corgi.broker.node.internal_errors import LISTED_MAX, set_aside
 from corgi.broker.node.lagging_groups import lagging_groups
@@ -16,12 +14,14 @@ from corgi.broker.node.limit_table import nearly_reached
 from corgi.broker.node.parts import ElectionParts, MembershipParts, RecoveryParts, StorageParts
 from corgi.broker.node.services import Services
 from corgi.broker.options import NodeOptions
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.space_use import SpaceUse
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.state.catalog import Catalog
+from corgi.core.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 
 

@@ -7,7 +7,7 @@ from functools import partial
 from corgi.base.ids import NodeId
 from corgi.broker.service.peer_handlers import PeerHandler, PeerHandlers, PeerReceiver
 from corgi.broker.service.scopes import Scope, is_refusal
-from corgi.paxos.messages import PeerMessage
+from corgi.core.paxos.messages import PeerMessage
 
 
 class SupervisedPeers:

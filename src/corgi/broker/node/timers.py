@@ -6,13 +6,13 @@ from math import inf
 
 from corgi.broker.backup.service import Backups
 from corgi.broker.election.heartbeats import Heartbeats
-from corgi.broker.groups.context import NodeContext
 from corgi.broker.node.maintenance import Maintenance
 from corgi.broker.node.overdue import OverdueDeadlines
 from corgi.broker.node.parts import ElectionParts, MembershipParts, RecoveryParts, ReplicationParts, StorageParts
 from corgi.broker.node.paxos_host import PaxosHost
 from corgi.broker.node.requests import Requests
 from corgi.broker.node.services import Services
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector
 
 RACE_S = 1.0  # all followers get a value at once this often

@@ -23,7 +23,7 @@ from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import name_in
 from corgi.broker.objects.inventory import NAMES_PER_STEP, referenced
 from corgi.broker.service.host import ServiceHost
-from corgi.state.blocks import Dropped
+from corgi.core.state.blocks import Dropped
 
 ORPHAN_HOLDS = 12
 DELETIONS_MAX = 8  # at a time

@@ -18,15 +18,15 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Slot
 from corgi.base.objects import Span, marker_of, record_of
-from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects import evidence
 from corgi.broker.objects.evidence import EXPLANATIONS, Record, Standing, cluster_prefix, own_prefix
 from corgi.broker.objects.jobs import Jobs, Requests
+from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.limiter import Limiter
 from corgi.broker.service.waits import write
-from corgi.state.offloading import OwnershipChange, encode_change
-from corgi.state.store_ownership import NO_RECORD, Ownership
+from corgi.core.state.offloading import OwnershipChange, encode_change
+from corgi.core.state.store_ownership import NO_RECORD, Ownership
 
 ROUND_S = 60.0  # of uploads and deletions after one renewal
 CHECK_S = 600.0  # between checks of an idle group; far below the time for which a copy holds its deletions

@@ -17,8 +17,8 @@ from corgi.base.ids import Offset, Slot
 from corgi.base.objects import is_object, name_of, record_of
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.options import NodeOptions
-from corgi.state.machine import Machine
-from corgi.state.store_ownership import NO_RECORD
+from corgi.core.state.machine import Machine
+from corgi.core.state.store_ownership import NO_RECORD
 
 GROUPS_ASKED = 3  # for their evidence about a location
 WITNESS_PARTITIONS = 2  # whose oldest and newest objects are looked for

@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
-from corgi.broker.groups.object_downloads import Fault, Harm
-from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects import evidence, inventory
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import EXPLANATIONS, Record, Standing
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.objects.move import check_distinct, commit_location
+from corgi.broker.paxos_groups.object_downloads import Fault, Harm
+from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import failure_of
 

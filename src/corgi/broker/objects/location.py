@@ -10,9 +10,9 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
-from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET
-from corgi.state.nodes import encode_changes, settings_change, unchanged_since
-from corgi.state.outcomes import Outcome
+from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET
+from corgi.core.state.nodes import encode_changes, settings_change, unchanged_since
+from corgi.core.state.outcomes import Outcome
 
 SUBMIT_S = 5.0
 META_GROUP = GroupId(0)

@@ -15,14 +15,14 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.objects import Reach, marker_of
-from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects.evidence import check_place, cluster_prefix, has_evidence
 from corgi.broker.objects.jobs import Jobs, Requests
+from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.peers.store_reach import StoreReach
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
-from corgi.state.machine import Machine
-from corgi.state.offloading import may_use_objects, uses_objects
+from corgi.core.state.machine import Machine
+from corgi.core.state.offloading import may_use_objects, uses_objects
 
 PROBE_S = 600.0
 UNPROVEN_PROBE_S = 10.0  # before the first upload, when the marker may have gone into an unmounted folder

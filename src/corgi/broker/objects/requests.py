@@ -14,7 +14,6 @@ from corgi.base.objects import marker_of
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import admin_only
-from corgi.broker.groups.object_downloads import Harm
 from corgi.broker.objects import inventory, rules
 from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.evidence import cluster_prefix, name_in
@@ -23,6 +22,7 @@ from corgi.broker.objects.jobs import Job, Requests
 from corgi.broker.objects.move import check_distinct
 from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.objects.steward import Steward
+from corgi.broker.paxos_groups.object_downloads import Harm
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.wire.store_messages import (

@@ -5,15 +5,15 @@ from __future__ import annotations
 from corgi.base import levels
 from corgi.base.ids import GroupId, LeaderEpoch, Slot
 from corgi.base.wake import Wake
-from corgi.broker.groups.object_downloads import Harm
-from corgi.broker.groups.object_stores import ObjectStores
-from corgi.broker.groups.values import Values
 from corgi.broker.objects.cleanup import Cleanup
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import Standing, cluster_prefix
 from corgi.broker.objects.location import LocationRecord
 from corgi.broker.objects.reach import Probe
 from corgi.broker.objects.steward import Steward
+from corgi.broker.paxos_groups.object_downloads import Harm
+from corgi.broker.paxos_groups.object_stores import ObjectStores
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.store_reach import StoreReach
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service

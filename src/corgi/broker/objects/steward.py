@@ -15,15 +15,15 @@ from functools import partial
 from math import inf
 
 from corgi.base.ids import Slot
-from corgi.broker.groups.object_cache import Trouble
-from corgi.broker.groups.object_stores import ObjectStores
-from corgi.broker.groups.values import Values
 from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.cleanup import Cleanup
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import cluster_prefix, has_evidence
 from corgi.broker.objects.fail_over import Comparison, FailOver
 from corgi.broker.objects.move import Move
+from corgi.broker.paxos_groups.object_cache import Trouble
+from corgi.broker.paxos_groups.object_stores import ObjectStores
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import failure_of
 

@@ -25,9 +25,9 @@ from corgi.base.ports import Clock
 from corgi.broker.peers.data_link import DataLink
 from corgi.broker.peers.stalls import Stalls
 from corgi.broker.peers.store_reach import StoreReach
-from corgi.paxos.node_messages import Flow, Gossip, Heartbeat, Lead, Vitals
-from corgi.paxos.quorum import Members
-from corgi.paxos.replica import Replica
+from corgi.core.paxos.node_messages import Flow, Gossip, Heartbeat, Lead, Vitals
+from corgi.core.paxos.quorum import Members
+from corgi.core.paxos.replica import Replica
 
 NEVER = float("-inf")
 INTERVAL_DECAY = 0.98  # per heartbeat: the half-life is 35 heartbeats, about a second

@@ -19,8 +19,8 @@ from math import inf
 from typing import NamedTuple
 
 from corgi.base.ids import NodeId
-from corgi.broker.groups.context import NodeContext
 from corgi.broker.links.link import QUEUE_S
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 
 COUNT_S = 0.25  # between two counts for one peer

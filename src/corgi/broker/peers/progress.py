@@ -24,14 +24,14 @@ from msgspec.structs import replace
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.impairments import Cause, Impairment
 from corgi.base.stop_check import LAG_S_MAX
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.broker.peers.lag import UNKNOWN, Lag
 from corgi.broker.peers.speed import Speedometer
 from corgi.broker.peers.stuck_proposals import StuckProposals
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.node_messages import LinkProbe, Vitals
+from corgi.core.paxos.node_messages import LinkProbe, Vitals
 
 CHECK_S = 0.1
 IDLE_CHECK_S = 0.5

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from corgi.base.impairments import Cause
 from corgi.base.limits import KIB
-from corgi.paxos.node_messages import Speed
+from corgi.core.paxos.node_messages import Speed
 
 WINDOW_S = 1.0
 STEADY_S = 3.0  # how long a difference must last

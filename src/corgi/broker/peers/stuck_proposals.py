@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from corgi.base.ids import Ballot, GroupId, Slot
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.group import Group
 
 
 class StuckProposals:

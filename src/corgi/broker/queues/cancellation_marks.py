@@ -17,9 +17,9 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import Offset
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.queues.workers import Worker
-from corgi.state import dedup
-from corgi.state.data_records import data_record
-from corgi.state.dedup import DedupEntry
+from corgi.core.state import dedup
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import DedupEntry
 from corgi.wire.queue_bounds import LEASE_MS_MAX
 
 

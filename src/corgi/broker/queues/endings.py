@@ -3,8 +3,8 @@
 1. A new leader waits until the workers have reported the jobs that they hold.
 2. The jobs are withheld, and workers return those that they have only prefetched.
 3. A job that a consumer still holds is left alone, unless the order takes it. It then stays in flight until its lease
-   ends, so its key stays blocked. For a new leader, a timed lease stays in the retry table (``state/settled_sets``),
-   and a cancelled session lease is recorded (``steering/cancelled_leases``).
+   ends, so its key stays blocked. For a new leader, a timed lease stays in the retry table
+   (``core/state/settled_sets``), and a cancelled session lease is recorded (``steering/cancelled_leases``).
 4. The end notices are written.
 5. One command settles the jobs and stores their endings in the results topic, unless the group was reset meanwhile.
 
@@ -36,10 +36,10 @@ from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.end_notices import EndNotices, Notice, Tokens, store
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
-from corgi.state.commands import guard_producer_at
-from corgi.state.outcomes import Outcome
-from corgi.state.settled import RANGES_MAX, Settled
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.commands import guard_producer_at
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled import RANGES_MAX, Settled
+from corgi.core.state.settlement_records import SettledKey, Settlement
 
 SPANS_MAX = 5_000  # ranges in one portion; each job in flight splits a range
 NOTICED_MAX = 5_000  # jobs in one portion, if they have to be read

@@ -17,7 +17,7 @@ from corgi.base.ids import Ballot, GroupId
 from corgi.broker.queues.led_partitions import BEGIN_S
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.steps import in_steps
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 
 PROMPT_PER_TICK = 4  # heartbeats that get a barrier of their own
 

@@ -20,10 +20,10 @@ from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import continuing_jobs, is_waiting_suspect
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
-from corgi.state.cursors import CursorKey
-from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled
-from corgi.state.topics import Topic
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Settled
+from corgi.core.state.topics import Topic
 
 STATES = ("ready", "running", "retrying", "delayed", "dead")
 FAILING_SCAN_RUNS = 2_000  # bounds one step of a census

@@ -38,10 +38,10 @@ from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in, refusal_of
 from corgi.broker.service.steps import STEP, in_steps
-from corgi.state.outcomes import Outcome
-from corgi.state.settled import RANGES_MAX, Settled, tries_max
-from corgi.state.settled_sets import Changes
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled import RANGES_MAX, Settled, tries_max
+from corgi.core.state.settled_sets import Changes
+from corgi.core.state.settlement_records import SettledKey, Settlement
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers

@@ -15,8 +15,8 @@ from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import Entry, PartitionLog
 
 Found = dict[Offset, DecodedRecord]
 

@@ -33,8 +33,8 @@ from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.group_uses import has_offsets, has_other_groups, has_workers_state
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.group_uses import has_offsets, has_other_groups, has_workers_state
+from corgi.core.state.settlement_records import SettledKey, Settlement
 from corgi.wire import queue_messages as q
 
 LISTED_RANGES_MAX = 1_000  # of one reply

@@ -32,12 +32,12 @@ from corgi.broker.service.batch_cache import BatchCache
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import Scope, scoped, work_subject
 from corgi.broker.service.tasks import NoClient
-from corgi.delivery.turns import Job, Turn
-from corgi.delivery.values import Values
-from corgi.state.index import PartitionLog
-from corgi.state.reclaim import decided_end
-from corgi.state.retry_table import UNORDERED
-from corgi.state.settled import Settled
+from corgi.core.delivery.turns import Job, Turn
+from corgi.core.delivery.values import Values
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.reclaim import decided_end
+from corgi.core.state.retry_table import UNORDERED
+from corgi.core.state.settled import Settled
 
 DISPATCHER = "dispatcher"  # the name of a partition's scope
 ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step

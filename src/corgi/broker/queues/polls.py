@@ -37,12 +37,12 @@ from corgi.broker.queues.workers import MESSAGE_COST
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import scoped
 from corgi.broker.service.service import Service
-from corgi.delivery.limits import FRAME_BATCHES
-from corgi.delivery.turns import Turn
-from corgi.state.group_uses import check_first_worker, has_workers_state
-from corgi.state.outcomes import Outcome
-from corgi.state.settled import LOCKS_FACTOR
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.delivery.limits import FRAME_BATCHES
+from corgi.core.delivery.turns import Turn
+from corgi.core.state.group_uses import check_first_worker, has_workers_state
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled import LOCKS_FACTOR
+from corgi.core.state.settlement_records import SettledKey, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
 REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this

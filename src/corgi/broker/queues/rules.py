@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.offset_ranges import ranges_of
 from corgi.base.part_names import dead_topic
 from corgi.broker.access.appends import may_append_all

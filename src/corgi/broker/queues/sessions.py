@@ -38,9 +38,9 @@ from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
-from corgi.state.group_uses import check_first_worker, has_workers_state
-from corgi.state.outcomes import Outcome
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.group_uses import check_first_worker, has_workers_state
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settlement_records import SettledKey, Settlement
 from corgi.wire import queue_messages as q
 
 CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time

@@ -37,8 +37,8 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.state.settlement_records import SettledKey, Settlement
-from corgi.state.topics import Topic
+from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.topics import Topic
 from corgi.wire.declaration_messages import Declare, DeclareReply
 
 GRACE_S = 5.0  # for a worker of the declaration in force to attach, after its request or after the last one has left

@@ -13,9 +13,9 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.service.end_notices import EndNotices, Notice
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise
-from corgi.state.commands import guard_timers_at
-from corgi.state.group_uses import has_other_groups
-from corgi.state.timers import encode_ended
+from corgi.core.state.commands import guard_timers_at
+from corgi.core.state.group_uses import has_other_groups
+from corgi.core.state.timers import encode_ended
 from corgi.wire.delay_bounds import SHARED_TIMERS
 
 CANCELLED_TOGETHER = 500  # timers in one command

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from heapq import nlargest
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
@@ -28,8 +28,8 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.reclaim import decided_end
-from corgi.state.settled import Settled
+from corgi.core.state.reclaim import decided_end
+from corgi.core.state.settled import Settled
 from corgi.wire.queue_messages import FindHotQueues, FindHotQueuesReply, HotQueue
 
 CHECK_S = 0.5

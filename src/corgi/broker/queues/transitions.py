@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from corgi.base.settlements import Verdict
-from corgi.state.settlement_records import NO_WAIT, SUSPECT
+from corgi.core.state.settlement_records import NO_WAIT, SUSPECT
 
 
 class State(Enum):

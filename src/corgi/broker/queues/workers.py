@@ -18,9 +18,9 @@ from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.storage.reading import pick
 from corgi.broker.queues.transitions import State, is_exhausted, transition
 from corgi.broker.service.scopes import scoped
-from corgi.delivery.limits import FRAME_BATCHES, QUANTUM_BYTES
-from corgi.delivery.turns import Turn
-from corgi.state.settled import Settled
+from corgi.core.delivery.limits import FRAME_BATCHES, QUANTUM_BYTES
+from corgi.core.delivery.turns import Turn
+from corgi.core.state.settled import Settled
 from corgi.wire.queue_bounds import ROOM_MAX, SLEEP_SESSIONS_MAX
 from corgi.wire.queue_messages import Continuing, Taken, WorkEnded
 

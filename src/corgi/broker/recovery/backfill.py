@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MOVED_VALUE_BYTES, UNWRITTEN_BYTES_MAX
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter

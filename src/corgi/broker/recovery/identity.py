@@ -32,10 +32,10 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.known_sets import KnownSets
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.known_sets import KnownSets
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.recovery.node_records import NodeRecord, log_record
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.replay import Replay
@@ -44,8 +44,8 @@ from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos.messages import Recall, Rejoin, Rejoined, Remembered
+from corgi.core.state.outcomes import Outcome
 
 REJOIN_RETRY_S = 0.5
 STANDOFF_S = 5.0  # how long to wait for peers that remember another disk of this node but are unsure of their own

@@ -9,9 +9,9 @@ Invariant: nothing is remembered about a disk that has been replaced.
 from __future__ import annotations
 
 from corgi.base.ids import Ballot, NodeId, Slot
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.recovery.node_records import NodeRecord, log_record
-from corgi.paxos.messages import Accepted, Promise, Recall
+from corgi.core.paxos.messages import Accepted, Promise, Recall
 
 MARK_S = 1.0  # minimum interval between records of a peer's log position
 

@@ -15,8 +15,8 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.replication.applier import Applier
 
 AHEAD_VALUES = 32

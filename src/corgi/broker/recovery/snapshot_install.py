@@ -23,10 +23,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import Snapshots
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.values import Faulty, Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.values import Faulty, Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.identity import Identity
@@ -37,12 +37,12 @@ from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.log.slots import Run
-from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
-from corgi.paxos.messages import Learn
-from corgi.paxos.node_messages import AskSnapshot, SnapshotOffer, SnapshotPart
-from corgi.state.machine import Machine
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.log.slots import Run
+from corgi.core.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
+from corgi.core.paxos.messages import Learn
+from corgi.core.paxos.node_messages import AskSnapshot, SnapshotOffer, SnapshotPart
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot_restore import Restorer
 
 PART_BYTES = 256 * KIB
 PARTS_MAX = 4  # in flight at once

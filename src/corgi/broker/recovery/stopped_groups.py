@@ -18,15 +18,15 @@ from math import inf
 
 from corgi.base.errors import NO_QUORUM
 from corgi.base.ids import GroupId, NodeId, Slot
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.storage.log_carrier import LogCarrier
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.paxos.messages import Handover, Learn
+from corgi.core.paxos.messages import Handover, Learn
 
 ASK_S = 1.0  # between requests for a snapshot
 

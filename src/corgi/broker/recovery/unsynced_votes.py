@@ -23,9 +23,9 @@ from typing import Protocol
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.ports import Hole
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.recovery.node_records import NodeRecord
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier

@@ -8,12 +8,12 @@ Invariant: the ballot reported to a recovering peer was won after that peer's do
 from __future__ import annotations
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.recovery.identity import Identity, VotingStatus
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.leader import Tenure
-from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
+from corgi.core.paxos.leader import Tenure
+from corgi.core.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 
 
 class Witness:

@@ -19,7 +19,7 @@ from corgi.base.command import (
 )
 from corgi.base.errors import CorgiError
 from corgi.base.records import set_append_time
-from corgi.state.group_state import GroupState
+from corgi.core.state.group_state import GroupState
 
 _APPENDING = (CommandKind.DATA, CommandKind.SPOOLED)
 

@@ -10,10 +10,10 @@ from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.stopwatch import Stopwatch
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.stopwatch import Stopwatch
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.storage.restart_work import RestartWork
 

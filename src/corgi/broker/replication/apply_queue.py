@@ -21,7 +21,7 @@ from collections.abc import Container
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
-from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
 from corgi.broker.replication.applier import Applier
 
 

@@ -13,7 +13,7 @@ from corgi.base import levels
 from corgi.base.command import DATA_HEADER, FENCE, FLAG_FENCED, Buffer, CommandKind, with_guard
 from corgi.base.ids import Ballot
 from corgi.base.levels import Level
-from corgi.state.commands import guard_leader_at
+from corgi.core.state.commands import guard_leader_at
 
 
 def seal(kind: CommandKind, body: Buffer, ballot: Ballot, level: Level) -> tuple[int, Buffer]:

@@ -19,17 +19,17 @@ from corgi.base.command import Buffer
 from corgi.base.errors import DISK_FULL, NO_QUORUM, TIMEOUT
 from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.proposals import NO_FENCE, Pending
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.proposals import NO_FENCE, Pending
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.append_time import with_append_time
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.rounds import Rounds
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.elapsed import ElapsedTime
-from corgi.paxos.leader import Tenure
-from corgi.paxos.messages import Forward, WantLeader
+from corgi.core.paxos.leader import Tenure
+from corgi.core.paxos.messages import Forward, WantLeader
 
 _ENCODED = attrgetter("encoded")
 _LEADER_ACK = attrgetter("leader_ack")

@@ -23,14 +23,14 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot
 from corgi.base.limits import FORWARD_RETRY_S
-from corgi.broker.groups.context import META_GROUP, NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.replication.rounds import Rounds
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.leader import Tenure
-from corgi.paxos.messages import AskReadSlot, BallotConfirmed, Commit, ConfirmBallot, ReadSlotFound
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos.leader import Tenure
+from corgi.core.paxos.messages import AskReadSlot, BallotConfirmed, Commit, ConfirmBallot, ReadSlotFound
+from corgi.core.state.outcomes import Outcome
 
 PEER_READ_S = 5.0  # how long a leader works on a peer's question
 

@@ -18,8 +18,8 @@ from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.limits import ROUND_BYTES_MAX, SMALL_ACCEPT_BYTES
 from corgi.base.ports import Message
-from corgi.broker.groups.context import NodeContext
-from corgi.paxos.messages import Accept, Accepted, Round
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.core.paxos.messages import Accept, Accepted, Round
 
 ENTRY_BYTES = 128  # each message counts as this much, besides its value
 

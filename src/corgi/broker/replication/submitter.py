@@ -21,14 +21,14 @@ from corgi.base import errors
 from corgi.base.command import Body, CommandKind, encode_append
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.proposals import NO_FENCE, Proposals
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.proposals import NO_FENCE, Proposals
 from corgi.broker.replication.fencing import seal
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 
 
 class Submitter:

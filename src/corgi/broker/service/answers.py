@@ -25,9 +25,9 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.steps import STEP
-from corgi.paxos.messages import PeerMessage
-from corgi.paxos.node_messages import Answer, Question
-from corgi.state.outcomes import Outcome
+from corgi.core.paxos.messages import PeerMessage
+from corgi.core.paxos.node_messages import Answer, Question
+from corgi.core.state.outcomes import Outcome
 
 ANSWERING_MAX = 1_000  # concurrent queries per peer
 LATE_S = 0.1  # a query shares a barrier that times out at most this much later than its own would

@@ -15,7 +15,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 
 META_GROUP = GroupId(0)  # after a barrier in this group, `__meta` is current on any node
 BARRIERS_PER_CLIENT = 1024  # requests of one connection that wait for a barrier

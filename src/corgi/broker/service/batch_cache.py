@@ -12,7 +12,7 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.ids import GroupId, Offset
 from corgi.base.job_headers import expiry_of, retried_for
 from corgi.base.records import OpenBatch, iter_batch
-from corgi.state.index import Entry
+from corgi.core.state.index import Entry
 
 ENTRY_BYTES = 512  # what a cached batch costs besides its records
 FEW_RECORDS = 32  # decoding this many costs about as much as cutting one out of a cached batch

@@ -19,8 +19,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot, TopicId
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import Entry, PartitionLog
 
 CACHE_BYTES = 8 * MIB
 READ_BYTES_PER_S = 4 * MIB

@@ -28,7 +28,7 @@ from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_placeholder, read_batch
 from corgi.broker.service.dates import required
 from corgi.broker.service.expiring_cache import ExpiringCache
-from corgi.state.timers import encode_split, timer_record
+from corgi.core.state.timers import encode_split, timer_record
 
 DELIVER_AT = "corgi-deliver-at"
 DELAY_MS = "corgi-delay-ms"

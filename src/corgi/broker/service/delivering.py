@@ -11,12 +11,12 @@ from corgi.base.wake import Wake
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
-from corgi.delivery.polls import Polls
-from corgi.delivery.ports import ObjectParts, ReadCachedValue, ReadValue
-from corgi.delivery.pushes import Pushes
-from corgi.delivery.turns import Job, Schedule
-from corgi.delivery.values import Values
-from corgi.state.index import PartitionLog
+from corgi.core.delivery.polls import Polls
+from corgi.core.delivery.ports import ObjectParts, ReadCachedValue, ReadValue
+from corgi.core.delivery.pushes import Pushes
+from corgi.core.delivery.turns import Job, Schedule
+from corgi.core.delivery.values import Values
+from corgi.core.state.index import PartitionLog
 from corgi.wire.messages import Deliver, SubscriptionEnded
 
 

@@ -26,13 +26,13 @@ from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.job_reader import JobReader, TimerReader
 from corgi.broker.service.waits import Deadline, submit
-from corgi.delivery.ports import ReadValue
-from corgi.state.catalog import Catalog
-from corgi.state.commands import guard_producer_at
-from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
-from corgi.state.timer_keys import public_id
-from corgi.state.topics import Topic
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.catalog import Catalog
+from corgi.core.state.commands import guard_producer_at
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.timer_keys import public_id
+from corgi.core.state.topics import Topic
 
 COMMAND_NOTICES_MAX = 200
 STEP_ENDINGS = 2_000  # encoded in one step

@@ -22,10 +22,10 @@ from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
-from corgi.state.catalog import Catalog
-from corgi.state.index import PartitionLog
-from corgi.state.machine import Machine
-from corgi.state.outcomes import Outcome
+from corgi.core.state.catalog import Catalog
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.machine import Machine
+from corgi.core.state.outcomes import Outcome
 
 
 class AppendReceiver(Protocol):

@@ -14,10 +14,10 @@ from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import end_of_iteration
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import PartitionLog
-from corgi.state.timer_parts import position_of
-from corgi.state.timers import head_of, message_of
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.timer_parts import position_of
+from corgi.core.state.timers import head_of, message_of
 
 
 class StoredTimer(NamedTuple):

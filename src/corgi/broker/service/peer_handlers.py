@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from corgi.base.ids import NodeId
-from corgi.paxos.messages import PeerMessage
+from corgi.core.paxos.messages import PeerMessage
 
 PeerHandler = Callable[[NodeId, Any, memoryview], None]  # sender, message, payload
 PeerHandlers = Mapping[type[PeerMessage], PeerHandler]

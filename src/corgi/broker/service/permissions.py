@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, SYSTEM_TOPIC_NAMES, TRANSACTIONS, TopicId
 from corgi.base.ports import ClientSession

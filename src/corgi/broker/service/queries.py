@@ -41,7 +41,7 @@ from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.scopes import Owner
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline
-from corgi.paxos.node_messages import Answer, Question
+from corgi.core.paxos.node_messages import Answer, Question
 
 SINCE_VERSION = 4  # the first peer protocol version with queries
 ASKED_MAX = 1_024  # concurrent queries per client

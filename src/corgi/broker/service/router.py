@@ -22,8 +22,8 @@ from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import ServiceHost, log_in, replicas_of
 from corgi.broker.service.older_clients import KEYED_REQUESTS, check_version
 from corgi.broker.service.service import Service
-from corgi.state.index import PartitionLog
-from corgi.state.topics import Topics
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.topics import Topics
 
 IDS_AHEAD_MAX = 100_000  # an id this far above the known ones cannot be a topic that is merely new
 ROUTES_MAX = 100_000

@@ -30,7 +30,7 @@ BACKOFF_MIN_S = 1.0
 BACKOFF_MAX_S = 30.0
 RECOVERED_S = 60.0  # a subject that has not failed for this long after its backoff has recovered
 CAUSES_MAX = 1_000  # whose tracebacks are logged
-CONSENSUS = "corgi.paxos."
+CONSENSUS = "corgi.core.paxos."
 
 # Work whose failures are also reported under the names of earlier releases.
 _QUEUE_STATE = frozenset({"dispatcher", "key index", "key search", "key lookup", "cleanup pass"})

@@ -17,8 +17,8 @@ from corgi.base.levels import STANDBY_OWN_GROUPS
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.patterns import compile_pattern
-from corgi.state.index import PartitionLog
-from corgi.state.settlement_records import SettledKey
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settlement_records import SettledKey
 
 PRIMARY_GROUP = (
     "the topic is a standby, so the jobs of this consumer group run in the primary cluster until it is promoted; to "

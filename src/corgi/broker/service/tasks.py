@@ -9,7 +9,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.futures import Future
-from corgi.delivery.turns import Job, Turn
+from corgi.core.delivery.turns import Job, Turn
 
 T = TypeVar("T")
 

@@ -9,10 +9,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY
 from corgi.base.records import read_batch
 from corgi.broker.service.host import PaxosGroup
-from corgi.delivery.values import Values, Waiter
-from corgi.state.timer_parts import SplitBatch, whole_id_of
-from corgi.state.timer_table import Timer
-from corgi.state.timers import message_of
+from corgi.core.delivery.values import Values, Waiter
+from corgi.core.state.timer_parts import SplitBatch, whole_id_of
+from corgi.core.state.timer_table import Timer
+from corgi.core.state.timers import message_of
 
 
 class TimerMessages:

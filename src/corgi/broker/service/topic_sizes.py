@@ -21,8 +21,8 @@ from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
-from corgi.state.topic_size import Size, partition_size, timers_size
-from corgi.state.topics import Topic
+from corgi.core.state.topic_size import Size, partition_size, timers_size
+from corgi.core.state.topics import Topic
 from corgi.wire.messages import TopicSize
 
 WARNING_SHARE = 0.8  # of the limit, from which the status lists a topic

@@ -21,7 +21,7 @@ from corgi.base.setting_values import UNLIMITED
 from corgi.broker.service.delay_headers import check_undelayed
 from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.service.router import PartitionRoute, TimestampBounds
-from corgi.state.spooled import was_stored
+from corgi.core.state.spooled import was_stored
 
 NO_TIMESTAMP = -1
 

@@ -16,7 +16,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.steps import in_steps
-from corgi.state.outcomes import Outcome
+from corgi.core.state.outcomes import Outcome
 
 T = TypeVar("T")
 

@@ -22,8 +22,8 @@ from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import SpoolFiles, SpoolName
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
-from corgi.log.spool import Entry, decode_file, encode_frame, file_name
-from corgi.state.outcomes import Outcome
+from corgi.core.log.spool import Entry, decode_file, encode_frame, file_name
+from corgi.core.state.outcomes import Outcome
 
 COMMAND_BATCHES_MAX = 256  # so that applying a command does not block the event loop
 FILE_BATCHES_MAX = 2_048  # the same for reading a file

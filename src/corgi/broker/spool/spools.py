@@ -24,8 +24,8 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_writable, is_resend
 from corgi.broker.spool.group_spool import GroupSpool, Result
-from corgi.log.spool import Entry
-from corgi.state.spooled import may_be_spooled
+from corgi.core.log.spool import Entry
+from corgi.core.state.spooled import may_be_spooled
 from corgi.wire.messages import ErrorReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 

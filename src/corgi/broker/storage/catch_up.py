@@ -11,9 +11,9 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import MIB
-from corgi.broker.groups.values import Values
 from corgi.broker.links.links import Links
-from corgi.paxos.messages import Learn, Learned
+from corgi.broker.paxos_groups.values import Values
+from corgi.core.paxos.messages import Learn, Learned
 
 READS_MAX = 64  # requests with outstanding disk reads
 ANSWER_BYTES = MIB  # per reply, unless a single value is larger

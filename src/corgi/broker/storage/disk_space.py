@@ -28,8 +28,8 @@ from __future__ import annotations
 from corgi.base import levels
 from corgi.base.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.space_use import SpaceUse, use_of
 

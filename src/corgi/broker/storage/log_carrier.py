@@ -24,12 +24,12 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.state.machine import Machine
+from corgi.core.state.machine import Machine
 
 BATCH_BYTES = 2 * MIB  # copied in one step
 BATCH_VALUES = 512

@@ -34,19 +34,19 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB, MIB, VALUE_BYTES_MAX
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.known_sets import KnownSets
-from corgi.broker.groups.values import Done, Faulty, Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.known_sets import KnownSets
+from corgi.broker.paxos_groups.values import Done, Faulty, Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.guesses import Guess
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.log.slots import NO_CHECKSUM
-from corgi.paxos.acceptor import Vote
-from corgi.paxos.node_messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
+from corgi.core.log.slots import NO_CHECKSUM
+from corgi.core.paxos.acceptor import Vote
+from corgi.core.paxos.node_messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
 
 ASKS_MAX = 1024  # outstanding requested values
 ASKED_BYTES_MAX = 8 * MIB

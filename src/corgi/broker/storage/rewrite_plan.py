@@ -12,8 +12,8 @@ from collections.abc import Container
 
 from corgi.base.ports import Wal
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.log.record import ALIGNMENT, BATCH_HEADER_BYTES, DATA_FROM, RECORD_HEADER_BYTES
-from corgi.log.space import Space
+from corgi.core.log.record import ALIGNMENT, BATCH_HEADER_BYTES, DATA_FROM, RECORD_HEADER_BYTES
+from corgi.core.log.space import Space
 
 GAIN_SHARE_MIN = 1 / 64  # of a segment, which rewriting it must gain
 LARGE_GAIN_SHARE = 1 / 8  # a gain that is worth rewriting several segments, ending one early, or delaying commands

@@ -16,12 +16,12 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Position
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.values import checksum_of
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.values import checksum_of
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.log.record import LogIdentity, RecordHeader
-from corgi.log.scrub import Scrub, Wanted, scrub_segment
+from corgi.core.log.record import LogIdentity, RecordHeader
+from corgi.core.log.scrub import Scrub, Wanted, scrub_segment
 
 REPAIRS_MAX = 64  # scrubbing pauses while more values than this are being fetched
 PAUSE_S = 0.25

@@ -20,8 +20,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.rewrite_plan import LARGE_GAIN_SHARE, RewritePlan, bytes_to_move, gain_of

@@ -27,13 +27,13 @@ from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName, Snapshots
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.broker.groups.values import Values
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.broker.paxos_groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.restart_work import RestartWork
-from corgi.log.slots import Run
-from corgi.log.snapshot import (
+from corgi.core.log.slots import Run
+from corgi.core.log.snapshot import (
     HOLDING,
     SLOTS,
     decode_header,
@@ -47,9 +47,9 @@ from corgi.log.snapshot import (
     read_sections,
     storable,
 )  # fmt: skip
-from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture
-from corgi.state.snapshot_restore import Restorer
+from corgi.core.state.machine import Machine
+from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshot_restore import Restorer
 
 PIECE_BYTES = 512 * KIB  # per write; limits the time spent in one iteration
 PIECE_SECTIONS = 64

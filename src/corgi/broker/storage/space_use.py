@@ -21,9 +21,9 @@ from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.job_results import source_of
 from corgi.base.part_names import is_batches_name
 from corgi.base.records import iter_batch
-from corgi.state.catalog import Catalog
-from corgi.state.mirrored import holds_batches
-from corgi.state.timers import message_of
+from corgi.core.state.catalog import Catalog
+from corgi.core.state.mirrored import holds_batches
+from corgi.core.state.timers import message_of
 
 _COPIES = (CommandKind.MIRRORED, CommandKind.COPIED_JOBS)  # their bodies are a table, and then any batches
 _WITH_MESSAGES = (CommandKind.CHUNKED, CommandKind.COMPACTED, CommandKind.SPOOLED)

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from corgi.base import levels
 from corgi.base.command import ANY_WRITER, PASSED_MS_MAX, Buffer, encode_value, writer_of
 from corgi.base.ids import Elapsed, GroupId
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 
 
 class ElapsedTime:

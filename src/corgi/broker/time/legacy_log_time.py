@@ -16,11 +16,11 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.base.limits import CLOCK_STEP_MS
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
 from corgi.broker.service.producer_ids import EPOCH_MS
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.state.commands import encode_log_time
+from corgi.core.state.commands import encode_log_time
 
 CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0

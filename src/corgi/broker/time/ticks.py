@@ -11,9 +11,9 @@ from collections.abc import Callable
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
-from corgi.state.machine import Machine
+from corgi.broker.paxos_groups.context import NodeContext
+from corgi.broker.paxos_groups.group import Group
+from corgi.core.state.machine import Machine
 
 TICK_S = 5.0  # while a lease, a backoff, a deduplication window or a transaction is pending
 SLOW_TICK_S = 600.0  # otherwise; for the expiry of producers and tombstones, which takes days

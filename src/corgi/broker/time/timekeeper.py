@@ -19,10 +19,10 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.tuples import new
 from corgi.base.wake import NO_WAKE
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.time.readings import Reading, agree, bounds, latest_confirmed, latest_date
 from corgi.broker.time.steady_clock import SteadyClock
-from corgi.paxos.node_messages import Gossip, Heartbeat
+from corgi.core.paxos.node_messages import Gossip, Heartbeat
 
 JITTER_MS = 2  # between two readings of the wall clock and the monotonic clock
 MOVED_MS = 250  # a smaller change of an origin is drift or network delay

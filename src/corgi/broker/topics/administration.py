@@ -35,14 +35,14 @@ from corgi.broker.service.waits import Deadline, barrier, failure_of, result_or,
 from corgi.broker.topics.assignment import Candidate, assign, combined_loads
 from corgi.broker.topics.propagation import Propagation
 from corgi.broker.topics.reconciler import PartitionReconciler
-from corgi.paxos.node_messages import GroupLoad
-from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
-from corgi.state.commands import guard_topic_absent, guard_topic_at
-from corgi.state.declared_settings import UNDECLARED, Declaration, SettingsChange, declaration_after
-from corgi.state.freeze import check_frozen_change
-from corgi.state.local_retention import changed_settings
-from corgi.state.outcomes import Outcome
-from corgi.state.settings import (
+from corgi.core.paxos.node_messages import GroupLoad
+from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
+from corgi.core.state.commands import guard_topic_absent, guard_topic_at
+from corgi.core.state.declared_settings import UNDECLARED, Declaration, SettingsChange, declaration_after
+from corgi.core.state.freeze import check_frozen_change
+from corgi.core.state.local_retention import changed_settings
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settings import (
     check_compatible,
     check_copy_change,
     check_filters,
@@ -54,7 +54,7 @@ from corgi.state.settings import (
     check_settings,
     check_size_limits,
 )
-from corgi.state.topics import (
+from corgi.core.state.topics import (
     Topic,
     TopicRecord,
     Topics,

@@ -17,7 +17,7 @@ from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.topics.chunk_plan import Run
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.state.index import Entry, PartitionLog
 
 READ_BYTES_MAX = MIB  # of the values that are read together, unless one is larger
 READ_VALUES_MAX = 256

@@ -19,8 +19,8 @@ from corgi.base.ids import Offset
 from corgi.base.limits import KIB
 from corgi.base.setting_values import UNLIMITED
 from corgi.broker.options import NodeOptions
-from corgi.state.chunking import ENTRIES_MAX, chunkable_count
-from corgi.state.index import PartitionLog
+from corgi.core.state.chunking import ENTRIES_MAX, chunkable_count
+from corgi.core.state.index import PartitionLog
 
 TINY_BYTES = 2 * KIB  # the average batch of a run that is due at once is smaller
 SKIPPED_MAX = 256  # entries that one call passes over

@@ -29,8 +29,8 @@ from corgi.broker.service.waits import submit
 from corgi.broker.topics.chunk_pass import Copy, Provenances, copy_runs
 from corgi.broker.topics.chunk_plan import Progress, Run, next_run
 from corgi.broker.topics.copying import ReadMany, run_copying
-from corgi.state.chunking import encode_chunked
-from corgi.state.index import PartitionLog
+from corgi.core.state.chunking import encode_chunked
+from corgi.core.state.index import PartitionLog
 
 PASS_CHUNKS = 8  # the runs of one pass are as large as this many chunks
 PASS_ENTRIES = 16_384

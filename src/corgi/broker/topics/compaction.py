@@ -31,10 +31,10 @@ from corgi.base.levels import Level
 from corgi.base.limits import KIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.delivery.committed import readable_end
-from corgi.delivery.ports import ReadValue
-from corgi.state.chunk_rewrites import ChunkRewrite
-from corgi.state.compaction import (
+from corgi.core.delivery.committed import readable_end
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.chunk_rewrites import ChunkRewrite
+from corgi.core.state.compaction import (
     CHANGES_MAX,
     COMMAND_BYTES,
     ENTRIES_MAX,
@@ -46,9 +46,9 @@ from corgi.state.compaction import (
     outcomes,
     survivors,
 )
-from corgi.state.index import Entry, PartitionLog
-from corgi.state.outcomes import Outcome
-from corgi.state.timeline import UNKNOWN, Timeline
+from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 200
 STEP_BYTES = 48 * KIB  # about a millisecond of work with small records

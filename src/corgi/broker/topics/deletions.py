@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind
 from corgi.base.errors import OFFSET_OUT_OF_RANGE, OK, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
@@ -25,8 +25,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, submit
 from corgi.broker.topics import rules
 from corgi.broker.topics.offsets import END, START, Answer, OffsetQueries, Wanted
-from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
-from corgi.state.outcomes import Outcome
+from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.messages import DeleteRecords, DeleteRecordsReply
 
 NO_OFFSET = Offset(-1)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.filters import FILTER_LABEL
 from corgi.base.ports import ClientSession

@@ -22,7 +22,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.topics import rules
 from corgi.broker.topics.administration import Administration
-from corgi.delivery.limits import CLIENT_BUFFER_HIGH
+from corgi.core.delivery.limits import CLIENT_BUFFER_HIGH
 from corgi.wire.messages import (
     ErrorReply,
     GroupInfo,

@@ -12,9 +12,9 @@ from corgi.base.chunks import SPAN_MAX
 from corgi.base.ids import Offset
 from corgi.base.setting_values import UNLIMITED
 from corgi.broker.topics.chunk_plan import Run
-from corgi.state.chunking import ENTRIES_MAX, chunkable_count
-from corgi.state.index import PartitionLog
-from corgi.state.timeline import Timeline
+from corgi.core.state.chunking import ENTRIES_MAX, chunkable_count
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.timeline import Timeline
 
 PATIENCE_S_MIN = 5.0
 PATIENCE_S_MAX = 3_600.0

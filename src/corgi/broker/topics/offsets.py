@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.errors import NOT_LEADER, OK, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
@@ -32,7 +32,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, for_each
 from corgi.broker.topics.compaction import dirty_ratio
 from corgi.broker.topics.time_lookups import Found, TimeLookups
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
 from corgi.wire.messages import ListOffsets, ListOffsetsReply
 
 END = -1

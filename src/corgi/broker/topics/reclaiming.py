@@ -27,12 +27,12 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.steps import STEP
 from corgi.broker.service.waits import failure_of, in_turns, submit
 from corgi.broker.topics.reclaim_pass import Progress, Propose, Read, ReclaimPass, first_cancelled
-from corgi.delivery.ports import ReadValue
-from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
-from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
-from corgi.state.reclaim import settled_start
-from corgi.state.settled_sets import is_standby
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.reclaim import settled_start
+from corgi.core.state.settled_sets import is_standby
 
 SUBMIT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer

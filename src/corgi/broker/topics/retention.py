@@ -47,11 +47,11 @@ from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.changes import revision_of
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
-from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
-from corgi.state.rules import starts_in_gaps
-from corgi.state.timeline import UNKNOWN, Timeline
+from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.rules import starts_in_gaps
+from corgi.core.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 500
 SUBMIT_TIMEOUT_S = 5.0

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.errors import BY_CODE, CorgiError

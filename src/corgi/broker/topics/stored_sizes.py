@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession

@@ -24,10 +24,10 @@ from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.delivery.reads import slots_after
-from corgi.delivery.values import Values
-from corgi.state.index import Entry, PartitionLog
-from corgi.state.time_bounds import TimeBounds
+from corgi.core.delivery.reads import slots_after
+from corgi.core.delivery.values import Values
+from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.time_bounds import TimeBounds
 
 NEWEST = -1  # in place of a time: the first of the records with the highest timestamp
 SEARCHES_MAX = 20_000  # running searches per client

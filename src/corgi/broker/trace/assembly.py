@@ -20,9 +20,9 @@ from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, StoredBatch, entry_of
 from corgi.broker.trace.outcomes import Outcome, outcomes_of
 from corgi.broker.trace.provenance import Source, provenance_of, source_of
 from corgi.broker.trace.timeline import Timeline
-from corgi.state.index import PartitionLog
-from corgi.state.settlement_records import Settlement
-from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
 
 REPLY_BYTES_MAX = 4 * MIB  # of the messages in one reply, unless the first one is larger

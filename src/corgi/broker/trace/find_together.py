@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from functools import partial
 
-from corgi.auth.access import Operation
+from corgi.base.auth.access import Operation
 from corgi.base.batch import parse_header
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, Slot, TopicId
@@ -21,8 +21,8 @@ from corgi.broker.trace.assembly import Producer, producer_of
 from corgi.broker.trace.jobs import Job, StoredBatch, check_open, read_one, run_job
 from corgi.broker.trace.links import appends_with
 from corgi.broker.trace.provenance import find_result, provenance_of, source_of
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import PartitionLog
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import PartitionLog
 from corgi.wire.trace_messages import FindTogether, FindTogetherReply
 
 Found = tuple[tuple[TopicId, int, Offset, int], ...]

@@ -18,8 +18,8 @@ from corgi.base.offset_ranges import difference
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import Job
 from corgi.broker.trace.search import find_among
-from corgi.state.ending_ranges import Reason
-from corgi.state.index import PartitionLog
+from corgi.core.state.ending_ranges import Reason
+from corgi.core.state.index import PartitionLog
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
 
 Continuing = Callable[[TopicId, int, str], Container[int]]  # topic, partition, consumer group -> offsets

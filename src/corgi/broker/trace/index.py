@@ -25,11 +25,11 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.steps import Steps
 from corgi.broker.trace.jobs import Job, check_open, run_job
-from corgi.delivery.ports import ReadValue
-from corgi.state.cursors import CheckpointKey
-from corgi.state.index import PartitionLog
-from corgi.state.settlement_records import Settlement, lease_runs
-from corgi.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.cursors import CheckpointKey
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settlement_records import Settlement, lease_runs
+from corgi.core.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
 POSTINGS_MAX = 3_000_000  # of one node, 8 bytes each; older history is scanned instead

@@ -20,8 +20,8 @@ from corgi.base.records import iter_batch
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.steps import Steps
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import Entry, PartitionLog
 
 READ_BYTES_MAX = MIB  # of the values that one job reads at a time, unless a single value is larger
 READ_BATCHES_MAX = 64

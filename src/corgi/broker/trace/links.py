@@ -11,8 +11,8 @@ from corgi.base.command import Command as StoredCommand
 from corgi.base.ids import CHECKPOINTS, TopicId, origin_node
 from corgi.base.trace_records import CommitDetail
 from corgi.broker.trace.jobs import StoredBatch
-from corgi.state.settlement_records import Settlement
-from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, read_history_batch
+from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord, read_history_batch
 
 
 class Result(NamedTuple):

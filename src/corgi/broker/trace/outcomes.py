@@ -12,9 +12,9 @@ from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import RECORDS_PER_STEP, Job, StoredBatch
 from corgi.broker.trace.links import Result, command_of, sources_of
 from corgi.broker.trace.provenance import find_result
-from corgi.state.settlement_records import Settlement
-from corgi.state.topics import Topics
-from corgi.state.trace_notes import HistoryRecord
+from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.topics import Topics
+from corgi.core.state.trace_notes import HistoryRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,9 +17,9 @@ from corgi.base.ids import Slot, TopicId
 from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.trace.jobs import Job, StoredBatch, read_some
 from corgi.broker.trace.links import Command, Result, command_in, sources_of
-from corgi.state.index import Entry
-from corgi.state.settlement_records import Settlement
-from corgi.state.trace_notes import DetailedCheckpoint
+from corgi.core.state.index import Entry
+from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.trace_notes import DetailedCheckpoint
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -14,7 +14,7 @@ from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.filters import in_time, matches, may_match
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, RECORDS_PER_STEP, Job, StoredBatch, entry_of, pick, read_some
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.state.index import Entry, PartitionLog
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
 
 # A request ends after this much work, and the client continues with another one. A batch counts for at least

@@ -13,8 +13,8 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
@@ -38,10 +38,10 @@ from corgi.broker.trace.index import FOLLOW_POSTINGS_MAX, INLINE_POSTINGS_MAX, H
 from corgi.broker.trace.jobs import Job, check_open, run_job
 from corgi.broker.trace.search import find_among, find_messages
 from corgi.broker.trace.timers import find_timers
-from corgi.delivery.ports import ReadValue
-from corgi.state.cursors import CursorKey
-from corgi.state.index import PartitionLog
-from corgi.state.trace_notes import TraceNote, encode_note
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.trace_notes import TraceNote, encode_note
 from corgi.wire import trace_messages as t
 from corgi.wire.trace_bounds import FOUND_MAX
 

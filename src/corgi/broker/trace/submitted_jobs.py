@@ -16,9 +16,9 @@ from corgi.broker.trace.assembly import Assembled, Assembly
 from corgi.broker.trace.index import HistoryIndexes
 from corgi.broker.trace.jobs import Job, check_open, pick, read_one, run_job
 from corgi.broker.trace.search import SCAN_BYTES_MAX, Scan
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import PartitionLog
-from corgi.state.timers import message_of
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.timers import message_of
 from corgi.wire.trace_bounds import TRACED_MAX
 from corgi.wire.trace_messages import EventInfo, FindMessages
 

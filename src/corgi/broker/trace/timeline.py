@@ -34,8 +34,8 @@ from corgi.base.settlements import (
 )
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
-from corgi.state.settlement_records import Settlement, lease_runs
-from corgi.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote
+from corgi.core.state.settlement_records import Settlement, lease_runs
+from corgi.core.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote
 from corgi.wire.trace_messages import EventInfo, RecordInfo
 
 EVENTS_MAX = 1_000  # of one message; the oldest are omitted

@@ -17,10 +17,10 @@ from corgi.broker.trace.assembly import REPLY_BYTES_MAX, record_info
 from corgi.broker.trace.filters import in_time, matches, may_match
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, pick, read_one, read_some
 from corgi.broker.trace.search import Scan
-from corgi.state.index import PartitionLog
-from corgi.state.timer_keys import current_key, public_id
-from corgi.state.timer_parts import part_ids, whole_id_of
-from corgi.state.timers import head_of, is_cancellation, message_count, message_of, part_count
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.timer_keys import current_key, public_id
+from corgi.core.state.timer_parts import part_ids, whole_id_of
+from corgi.core.state.timers import head_of, is_cancellation, message_count, message_of, part_count
 from corgi.wire.trace_messages import EventInfo, FindMessages, FindMessagesReply, TraceInfo
 
 ENDS_MAX = 20_000  # tombstones that one request remembers

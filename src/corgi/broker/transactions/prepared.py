@@ -16,7 +16,7 @@ from itertools import islice
 
 import msgspec
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
@@ -39,9 +39,9 @@ from corgi.broker.transactions import rules
 from corgi.broker.transactions.prepared_keys import prepared_id, prepared_keys
 from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, Unfinished
 from corgi.broker.transactions.records import unless_overtaken
-from corgi.state.commands import guard_record_at
-from corgi.state.outcomes import Outcome
-from corgi.state.transaction_records import (
+from corgi.core.state.commands import guard_record_at
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.transaction_records import (
     ABSENT,
     BODY_BYTES_MAX,
     BYTES_MAX,

@@ -21,8 +21,8 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, write
 from corgi.broker.transactions.queries import RECORD
 from corgi.broker.transactions.record_format import key_of
-from corgi.state.commands import guard_record_at
-from corgi.state.transaction_records import ABSENT, StoredRecord, encode_record
+from corgi.core.state.commands import guard_record_at
+from corgi.core.state.transaction_records import ABSENT, StoredRecord, encode_record
 
 CACHE_S = 30.0  # how long a reply from a leader is cached
 NO_RECORD = StoredRecord(Offset(ABSENT), 0, b"")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.broker.access.appends import may_append_all
 from corgi.broker.access.check import Check, Narrowed
 from corgi.wire import transaction_messages as t

@@ -44,8 +44,8 @@ from corgi.broker.transactions.transactions import (
     acknowledgements_by_group,
     checkpoints_by_group,
 )
-from corgi.state.outcomes import Outcome
-from corgi.state.transaction_rules import Acknowledgement, StagedCheckpoint, encode_transaction_open
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.transaction_rules import Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 _UNSPECIFIC = ("timeout", "transaction-aborted", "transaction-ended", "transaction-fenced")  # the record says more

@@ -43,11 +43,11 @@ from corgi.broker.transactions.queries import Unfinished
 from corgi.broker.transactions.record_checks import Request, check_outcome, mismatch_of, number_of, still_owns_name
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
-from corgi.state.cluster_settings import transactional_id_expiry_ms
-from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.outcomes import Outcome
-from corgi.state.transaction_rules import EPOCH_MAX, Acknowledgement, StagedCheckpoint, encode_transaction_open
+from corgi.core.state.cluster_settings import transactional_id_expiry_ms
+from corgi.core.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
+from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.transaction_rules import EPOCH_MAX, Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 LIFE_MS = 60_000  # the default transaction timeout

@@ -12,15 +12,15 @@ from math import ceil, inf
 
 from msgspec.structs import replace
 
-from corgi.auth.access import ANONYMOUS, ANYBODY, CLUSTER_NAME, Kind, Operation
-from corgi.auth.credentials import HASHES, parse_credential
-from corgi.auth.policy import Policy, record_of, rule_of
-from corgi.auth.providers import is_subject, lockout_of
-from corgi.auth.roles import NAME_CHARACTERS_MAX
-from corgi.auth.security import check_user_name
-from corgi.auth.tokens import SECRET_BYTES
 from corgi.base import directory as limits
 from corgi.base import levels
+from corgi.base.auth.access import ANONYMOUS, ANYBODY, CLUSTER_NAME, Kind, Operation
+from corgi.base.auth.credentials import HASHES, parse_credential
+from corgi.base.auth.policy import Policy, record_of, rule_of
+from corgi.base.auth.providers import is_subject, lockout_of
+from corgi.base.auth.roles import NAME_CHARACTERS_MAX
+from corgi.base.auth.security import check_user_name
+from corgi.base.auth.tokens import SECRET_BYTES
 from corgi.base.command import CommandKind
 from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of, salting_of
 from corgi.base.errors import CorgiError
@@ -37,8 +37,8 @@ from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.audit_budget import AuditBudget
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.state.directory import Change, changed, encode_change, feature_of
-from corgi.state.outcomes import Outcome
+from corgi.core.state.directory import Change, changed, encode_change, feature_of
+from corgi.core.state.outcomes import Outcome
 
 META_GROUP = GroupId(0)
 SPREAD_S = 1.0

@@ -25,8 +25,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import PeerMessage
-from corgi.paxos.node_messages import DirectorySync
+from corgi.core.paxos.messages import PeerMessage
+from corgi.core.paxos.node_messages import DirectorySync
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corgi.auth import cursors
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth import cursors
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
@@ -24,10 +24,10 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.users.guard import Guard
-from corgi.delivery.parts import Part, PartAnswer
-from corgi.delivery.polls import Polls
-from corgi.state.cursors import inspect_checkpoint
-from corgi.state.index import PartitionLog
+from corgi.core.delivery.parts import Part, PartAnswer
+from corgi.core.delivery.polls import Polls
+from corgi.core.state.cursors import inspect_checkpoint
+from corgi.core.state.index import PartitionLog
 from corgi.wire.trace_messages import EventRecord, ReadEvents, ReadEventsReply
 
 STEP_BYTES = 64 * KIB  # examined in one event loop iteration

@@ -12,10 +12,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from corgi.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
-from corgi.auth.policy import record_of
-from corgi.auth.providers import OutsideIdentity
 from corgi.base import levels
+from corgi.base.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
+from corgi.base.auth.policy import record_of
+from corgi.base.auth.providers import OutsideIdentity
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Directory, Edit, Owner, TokenRecord, UserRecord
 from corgi.base.errors import OK, CorgiError

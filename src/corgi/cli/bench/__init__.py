@@ -1,1 +1,1 @@
-"""The subcommands of ``corgi bench``. The workloads that they run are in ``corgi.bench``."""
+"""The subcommands of ``corgi bench``. The workloads that they run are in ``corgi.lab.bench``."""

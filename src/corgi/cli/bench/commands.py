@@ -104,8 +104,8 @@ def throughput(
     tasks
         With --via publish: the number of concurrent tasks.
     """
-    from corgi.bench.throughput import ThroughputOptions
-    from corgi.bench.throughput import throughput as measure
+    from corgi.lab.bench.throughput import ThroughputOptions
+    from corgi.lab.bench.throughput import throughput as measure
 
     options = ThroughputOptions(size=size, records=records, via=via, tasks=tasks, partitions=partitions)
     options.check()
@@ -136,7 +136,7 @@ def publish(
     records
         The number of messages, published sequentially.
     """
-    from corgi.bench.publish import PublishOptions, publish_latency
+    from corgi.lab.bench.publish import PublishOptions, publish_latency
 
     options = PublishOptions(size=size, records=records, partitions=partitions, durability=durability)
     options.check()
@@ -169,8 +169,8 @@ def requests(
     connections
         The number of connections, each with one request in flight.
     """
-    from corgi.bench.requests import RequestsOptions
-    from corgi.bench.requests import requests as measure
+    from corgi.lab.bench.requests import RequestsOptions
+    from corgi.lab.bench.requests import requests as measure
 
     options = RequestsOptions(size=size, requests=requests, connections=connections)
     options.check()
@@ -207,8 +207,8 @@ def echo(
     records
         The number of messages. The first tenth is a warm-up.
     """
-    from corgi.bench.echo import EchoOptions
-    from corgi.bench.echo import echo as measure
+    from corgi.lab.bench.echo import EchoOptions
+    from corgi.lab.bench.echo import echo as measure
 
     options = EchoOptions(rate=rate, records=records, size=size, partitions=partitions, durability=durability)
     options.check()
@@ -249,7 +249,7 @@ def slow(
     pairs
         The number of pairs. The order within a pair alternates.
     """
-    from corgi.bench.slow import SlowOptions, slow_beside_fast
+    from corgi.lab.bench.slow import SlowOptions, slow_beside_fast
 
     options = SlowOptions(rate=rate, records=records, size=size, factor=factor, pairs=pairs)
     options.check()
@@ -300,8 +300,8 @@ def failover(
     after
         Seconds of load after the kill.
     """
-    from corgi.bench.failover import FailoverOptions
-    from corgi.bench.failover import failover as measure
+    from corgi.lab.bench.failover import FailoverOptions
+    from corgi.lab.bench.failover import failover as measure
 
     options = FailoverOptions(rate=rate, partitions=partitions, size=size, before_s=before, after_s=after)
     options.check()
@@ -359,8 +359,8 @@ def gaps(
     suspicion_ms
         The failure detection timeout.
     """
-    from corgi.bench.gaps import GapOptions, describe_cluster, gap_cluster, measure_gap
-    from corgi.bench.target import median_of
+    from corgi.lab.bench.gaps import GapOptions, describe_cluster, gap_cluster, measure_gap
+    from corgi.lab.bench.target import median_of
 
     check_repeat(repeat)
     wanted = [name.strip() for name in faults.split(",") if name.strip()]
@@ -408,8 +408,8 @@ def memory(
     records
         Messages to publish after the caches are full.
     """
-    from corgi.bench.memory import MemoryOptions
-    from corgi.bench.memory import memory as measure
+    from corgi.lab.bench.memory import MemoryOptions
+    from corgi.lab.bench.memory import memory as measure
 
     options = MemoryOptions(records=records, size=size, partitions=partitions)
     options.check()

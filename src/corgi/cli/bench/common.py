@@ -16,7 +16,7 @@ from corgi.cli.output import print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.bench.target import Target
+    from corgi.lab.bench.target import Target
 
 REPEAT_MAX = 1_000
 
@@ -77,9 +77,9 @@ def compare(
     title: str = "",
 ) -> int:
     """Run several variants in turn on one cluster, and report their latencies as a table and optional chart."""
-    from corgi.bench.chart import Chart as Picture
-    from corgi.bench.chart import draw
-    from corgi.bench.target import TargetOptions, median_of, target
+    from corgi.lab.bench.chart import Chart as Picture
+    from corgi.lab.bench.chart import draw
+    from corgi.lab.bench.target import TargetOptions, median_of, target
 
     check_repeat(repeat)
     runs: list[dict[str, Any]] = []
@@ -126,7 +126,7 @@ def report(
     suspicion_ms: int = 150,
 ) -> int:
     """Run a benchmark ``repeat`` times on one cluster and print the result."""
-    from corgi.bench.target import TargetOptions, median_of, target
+    from corgi.lab.bench.target import TargetOptions, median_of, target
 
     check_repeat(repeat)
     where = TargetOptions(_given(cluster), folder, suspicion_ms=suspicion_ms)

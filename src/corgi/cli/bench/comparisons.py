@@ -18,7 +18,7 @@ from corgi.cli.bench.common import (
 from corgi.cli.output import OutputOption
 
 if TYPE_CHECKING:
-    from corgi.bench.target import Target
+    from corgi.lab.bench.target import Target
 
 
 def volume(
@@ -49,8 +49,8 @@ def volume(
     seconds
         The duration of each run.
     """
-    from corgi.bench.echo import EchoOptions
-    from corgi.bench.echo import echo as measure
+    from corgi.lab.bench.echo import EchoOptions
+    from corgi.lab.bench.echo import echo as measure
 
     wanted = [rate_of(text) for text in rates.split(",")]
     every = {
@@ -102,8 +102,8 @@ def semantics(
     rate
         Messages per second in the latency phase.
     """
-    from corgi.bench.semantics import SEMANTICS, SemanticsOptions
-    from corgi.bench.semantics import semantics as measure
+    from corgi.lab.bench.semantics import SEMANTICS, SemanticsOptions
+    from corgi.lab.bench.semantics import semantics as measure
 
     options = SemanticsOptions(backlog, records, rate, size, partitions)
     options.check()
@@ -149,8 +149,8 @@ def strategies(
     records
         Messages per run. The first tenth is a warm-up.
     """
-    from corgi.bench.strategies import STRATEGIES, StrategyOptions
-    from corgi.bench.strategies import strategy as measure
+    from corgi.lab.bench.strategies import STRATEGIES, StrategyOptions
+    from corgi.lab.bench.strategies import strategy as measure
 
     options = StrategyOptions(rate, records, size, partitions)
     options.check()

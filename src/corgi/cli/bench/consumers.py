@@ -54,8 +54,8 @@ def backlog(
     pairs
         With --blocked: the number of pairs of runs. Medians are shown.
     """
-    from corgi.bench.backlog import BacklogOptions, blocked_key
-    from corgi.bench.backlog import backlog as measure
+    from corgi.lab.bench.backlog import BacklogOptions, blocked_key
+    from corgi.lab.bench.backlog import backlog as measure
 
     options = BacklogOptions(
         records, size, partitions, concurrency=concurrency, blocked_s=blocked, rate=rate, pairs=pairs
@@ -107,8 +107,8 @@ def rebalance(
     step
         How many members join or leave at once.
     """
-    from corgi.bench.rebalance import RebalanceOptions
-    from corgi.bench.rebalance import rebalance as measure
+    from corgi.lab.bench.rebalance import RebalanceOptions
+    from corgi.lab.bench.rebalance import rebalance as measure
 
     options = RebalanceOptions(members, processes, partitions, rate, step)
     options.check()

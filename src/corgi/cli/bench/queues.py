@@ -43,8 +43,8 @@ def queues(
     star
         The length of the long queue, interleaved with ten times as many other messages.
     """
-    from corgi.bench.queues import QueuesOptions
-    from corgi.bench.queues import queues as measure
+    from corgi.lab.bench.queues import QueuesOptions
+    from corgi.lab.bench.queues import queues as measure
 
     options = QueuesOptions(queues=queues, size=size, partitions=partitions, failing=failing, star=star)
     options.check()
@@ -82,8 +82,8 @@ def delays(
     kill
         Kill a leader halfway through.
     """
-    from corgi.bench.delays import DelaysOptions
-    from corgi.bench.delays import delays as measure
+    from corgi.lab.bench.delays import DelaysOptions
+    from corgi.lab.bench.delays import delays as measure
 
     options = DelaysOptions(timers=timers, rate=rate, ahead_s=ahead, partitions=partitions, kill=kill)
     options.check()
@@ -124,8 +124,8 @@ def queue_isolation(
     busy
         The number of busy queues in the fairness part.
     """
-    from corgi.bench.queue_isolation import IsolationOptions
-    from corgi.bench.queue_isolation import queue_isolation as measure
+    from corgi.lab.bench.queue_isolation import IsolationOptions
+    from corgi.lab.bench.queue_isolation import queue_isolation as measure
 
     options = IsolationOptions(tuple(part or ()), backlog, readers, busy)
     options.check()

@@ -57,8 +57,8 @@ def growth(
     publishes
         Single messages per second whose latency resize and repair report.
     """
-    from corgi.bench.growth import ROWS, GrowthOptions
-    from corgi.bench.target import file_system
+    from corgi.lab.bench.growth import ROWS, GrowthOptions
+    from corgi.lab.bench.target import file_system
 
     options = GrowthOptions(dir, rate, size, seconds, megabytes, move_bytes_per_s, publishes)
     options.check()

@@ -39,8 +39,8 @@ def timer_list(
         Create the timers with delay headers. This is faster, and needs less
         memory than one request per timer.
     """
-    from corgi.bench.timer_list import TimerListOptions
-    from corgi.bench.timer_list import timer_list as measure
+    from corgi.lab.bench.timer_list import TimerListOptions
+    from corgi.lab.bench.timer_list import timer_list as measure
 
     options = TimerListOptions(timers=timers, partitions=partitions, headers=headers)
     options.check()
@@ -73,8 +73,8 @@ def reclaim(
     messages
         Number of messages that are acknowledged.
     """
-    from corgi.bench.reclaim import ReclaimOptions
-    from corgi.bench.reclaim import reclaim as measure
+    from corgi.lab.bench.reclaim import ReclaimOptions
+    from corgi.lab.bench.reclaim import reclaim as measure
 
     options = ReclaimOptions(messages=messages, size=size, partitions=partitions)
     options.check()

@@ -32,10 +32,10 @@ def tls(
     handshakes
         How many handshakes start at once.
     """
-    from corgi.bench.publish import PublishOptions
-    from corgi.bench.target import check_count
-    from corgi.bench.throughput import ThroughputOptions
-    from corgi.bench.tls import compare_tls
+    from corgi.lab.bench.publish import PublishOptions
+    from corgi.lab.bench.target import check_count
+    from corgi.lab.bench.throughput import ThroughputOptions
+    from corgi.lab.bench.tls import compare_tls
 
     bulk, single = ThroughputOptions(size, records), PublishOptions(size=size, records=max(records // 100, 1))
     check_repeat(repeat)

@@ -39,8 +39,8 @@ def traces(
     traces
         The number of traces of each kind.
     """
-    from corgi.bench.traces import TracesOptions
-    from corgi.bench.traces import traces as measure
+    from corgi.lab.bench.traces import TracesOptions
+    from corgi.lab.bench.traces import traces as measure
 
     options = TracesOptions(messages=messages, settlements=settlements, size=size, traces=traces)
     options.check()

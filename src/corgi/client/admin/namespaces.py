@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.auth.access import NAMESPACES, Access, Kind, Rule
-from corgi.auth.policy import rule_of
+from corgi.base.auth.access import NAMESPACES, Access, Kind, Rule
+from corgi.base.auth.policy import rule_of
 from corgi.base.errors import CorgiError
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

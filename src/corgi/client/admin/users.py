@@ -12,14 +12,14 @@ from typing import TypedDict, Unpack
 
 import msgspec
 
-from corgi.auth import roles
-from corgi.auth.access import Kind, Operation, Rule
-from corgi.auth.credentials import Salting, new_credentials
-from corgi.auth.policy import record_of, rule_of
-from corgi.auth.providers import is_subject, lockout_of
-from corgi.auth.security import check_user_name
-from corgi.auth.tokens import SECRET_BYTES, digest_of, token_text
 from corgi.base import levels
+from corgi.base.auth import roles
+from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.credentials import Salting, new_credentials
+from corgi.base.auth.policy import record_of, rule_of
+from corgi.base.auth.providers import is_subject, lockout_of
+from corgi.base.auth.security import check_user_name
+from corgi.base.auth.tokens import SECRET_BYTES, digest_of, token_text
 from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT_NAME

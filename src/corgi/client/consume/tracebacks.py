@@ -8,7 +8,7 @@ from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, bounded_traceback
 
 FRAMES_MAX = 50  # the innermost ones of each exception
 # Modules that are not the application. Paths in the simulator's letters would make its runs differ between machines.
-_RUNNERS = ("corgi.client.", "corgi.contrib.", "corgi.sim.", "concurrent.futures.")
+_RUNNERS = ("corgi.client.", "corgi.contrib.", "corgi.lab.sim.", "concurrent.futures.")
 
 
 class Reason(str):

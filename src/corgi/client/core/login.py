@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from corgi.auth.credentials import Derivation
-from corgi.auth.scram_client import ScramClient
+from corgi.base.auth.credentials import Derivation
+from corgi.base.auth.scram_client import ScramClient
 from corgi.base.errors import CorgiError
 from corgi.client.core.options import ClientOptions
 from corgi.wire.user_messages import CERTIFICATE, SCRAM, TOKEN, Login, LoginReply

@@ -16,7 +16,7 @@ from collections.abc import Collection, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from corgi.auth.tokens import generated_name_prefix
+from corgi.base.auth.tokens import generated_name_prefix
 from corgi.base.errors import CorgiError
 from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import NodeId, TopicId

@@ -22,9 +22,9 @@ from corgi.client.core.links import Address, Answer, Link
 from corgi.client.core.routing import Routing
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.shell import Shell
-from corgi.tls.layer import TlsLayer
 from corgi.wire.messages import HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
+from corgi.wire.tls.layer import TlsLayer
 
 READ_BYTES = 32 * KIB
 

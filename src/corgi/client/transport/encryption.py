@@ -9,9 +9,9 @@ from functools import partial
 from corgi.base.errors import CorgiError
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.endpoint import TLS
-from corgi.tls.contexts import Reloading, dialling_context
-from corgi.tls.layer import TlsLayer
-from corgi.tls.verification import check_client_certificate
+from corgi.wire.tls.contexts import Reloading, dialling_context
+from corgi.wire.tls.layer import TlsLayer
+from corgi.wire.tls.verification import check_client_certificate
 
 logger = logging.getLogger("corgi.client")
 

@@ -10,7 +10,7 @@ from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from typing import Any
 from urllib.request import AbstractHTTPHandler, Request
 
-from corgi.tls.contexts import dialling_context
+from corgi.wire.tls.contexts import dialling_context
 
 
 class DeadlineHandler(AbstractHTTPHandler):

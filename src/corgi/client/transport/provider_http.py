@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-from corgi.auth.providers import PROVIDER_TIMEOUT_S, PROVIDER_TIMEOUT_S_MAX
+from corgi.base.auth.providers import PROVIDER_TIMEOUT_S, PROVIDER_TIMEOUT_S_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.client.transport.retry_after import BUSY_STATUSES, BusyError, requested_pause_s

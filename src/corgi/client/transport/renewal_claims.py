@@ -12,7 +12,7 @@ from corgi.client.transport import known_nodes
 from corgi.client.transport.endpoint import Endpoint
 from corgi.client.transport.known_nodes import KnownNodes
 from corgi.client.transport.single_request import exchange
-from corgi.tls.contexts import dialling_context
+from corgi.wire.tls.contexts import dialling_context
 from corgi.wire.user_messages import ClaimRenewal, ClaimRenewalReply
 
 NODE_S = 2.0  # for each node that is tried

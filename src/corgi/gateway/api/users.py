@@ -9,7 +9,7 @@ from litestar import delete, get, patch, post, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
 from corgi import AuditEntry, Denial, TokenInfo, UserInfo
-from corgi.auth.tokens import ACCESS_KEY_PREFIX
+from corgi.base.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import (
     After,

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from corgi import Message, Page
 from corgi.base.limits import MIB
-from corgi.schemas.decoder import Decoder
-from corgi.schemas.framing import Decoded, schema_id_of
+from corgi.gateway.schemas.decoder import Decoder
+from corgi.gateway.schemas.framing import Decoded, schema_id_of
 
 TIMEOUT_S = 5.0  # for the messages of one page, or of one round of a search
 STEP_S = 0.2  # no further round of a search begins after this time

@@ -22,12 +22,12 @@ from typing import NamedTuple
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from corgi.auth import tokens
+from corgi.base.auth import tokens
 from corgi.base.directory import TOKEN_ID_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.server.machine_files import write_files
-from corgi.tls.contexts import Reloading
+from corgi.wire.tls.contexts import Reloading
 
 ID_PREFIX = tokens.ACCESS_KEY_PREFIX
 KEY_BYTES = 32

@@ -17,7 +17,7 @@ from typing import Any
 from litestar.types import Scope
 
 from corgi import Corgi
-from corgi.auth import tokens
+from corgi.base.auth import tokens
 from corgi.base.errors import CorgiError
 from corgi.gateway.bodies import read_body
 from corgi.gateway.callers import ANONYMOUS, Credentials, from_token

@@ -15,20 +15,20 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TypeVar
 
-from corgi.auth.credentials import Derivation
-from corgi.auth.scram_client import ScramClient
+from corgi.base.auth.credentials import Derivation
+from corgi.base.auth.scram_client import ScramClient
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.broker.kafka.apis import api_versions, sasl_authenticate, sasl_handshake
+from corgi.broker.kafka.codec import Body, write_body
+from corgi.broker.kafka.errors import Code
 from corgi.client.transport.endpoint import TLS
 from corgi.client.transport.password_file import PasswordFile
 from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.token_sources import TokenSource
-from corgi.kafka.apis import api_versions, sasl_authenticate, sasl_handshake
-from corgi.kafka.codec import Body, write_body
-from corgi.kafka.errors import Code
 from corgi.mirror.kafka.messages import APIS, decode_response
 from corgi.mirror.pace import monotonic
-from corgi.tls.contexts import dialling_context
+from corgi.wire.tls.contexts import dialling_context
 
 B = TypeVar("B", bound=Body)
 OAUTHBEARER = "OAUTHBEARER"

@@ -1,10 +1,10 @@
-"""The Kafka messages that the mirror needs as a client, and that ``corgi.kafka`` does not declare as structs."""
+"""The Kafka messages that the mirror needs as a client, and that ``corgi.broker.kafka`` does not declare as structs."""
 
 from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from corgi.kafka.apis import (
+from corgi.broker.kafka.apis import (
     api_versions,
     describe_acls,
     describe_configs,
@@ -16,9 +16,9 @@ from corgi.kafka.apis import (
     sasl_authenticate,
     sasl_handshake,
 )
-from corgi.kafka.apis.metadata import Wanted
-from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Int64, Since, Until, Uuid, read_body
-from corgi.kafka.primitives import Reader
+from corgi.broker.kafka.apis.metadata import Wanted
+from corgi.broker.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Int64, Since, Until, Uuid, read_body
+from corgi.broker.kafka.primitives import Reader
 
 
 class MetadataRequest(Body, frozen=True):

@@ -14,12 +14,19 @@ from typing import TypeVar
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.mirrors import OFFSET_MAX, CopiedCursor
-from corgi.kafka import acls
-from corgi.kafka.apis import describe_acls, describe_configs, find_coordinator, list_groups, list_offsets, offset_fetch
-from corgi.kafka.apis import offset_for_leader_epoch as epochs
-from corgi.kafka.apis.metadata import Wanted
-from corgi.kafka.codec import NO_UUID
-from corgi.kafka.errors import Code
+from corgi.broker.kafka import acls
+from corgi.broker.kafka.apis import (
+    describe_acls,
+    describe_configs,
+    find_coordinator,
+    list_groups,
+    list_offsets,
+    offset_fetch,
+)
+from corgi.broker.kafka.apis import offset_for_leader_epoch as epochs
+from corgi.broker.kafka.apis.metadata import Wanted
+from corgi.broker.kafka.codec import NO_UUID
+from corgi.broker.kafka.errors import Code
 from corgi.mirror.final_settings import with_overridden
 from corgi.mirror.kafka import messages as m
 from corgi.mirror.kafka.brokers import Brokers

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from corgi.auth.access import Kind, Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.topic_settings import KAFKA_HINTS, KAFKA_REMOTE
-from corgi.kafka import acls
-from corgi.kafka.apis.describe_acls import Resource
-from corgi.kafka.apis.describe_configs import Config
-from corgi.kafka.topic_config import Source as ConfigSource
-from corgi.kafka.topic_config import TopicKeys
-from corgi.kafka.topic_keys import APPLIED, KEYS, Treatment
+from corgi.broker.kafka import acls
+from corgi.broker.kafka.apis.describe_acls import Resource
+from corgi.broker.kafka.apis.describe_configs import Config
+from corgi.broker.kafka.topic_config import Source as ConfigSource
+from corgi.broker.kafka.topic_config import TopicKeys
+from corgi.broker.kafka.topic_keys import APPLIED, KEYS, Treatment
 from corgi.mirror.source import Acl, Settings
 
 

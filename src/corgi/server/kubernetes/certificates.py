@@ -15,7 +15,7 @@ from corgi.server.cluster_folder import ADMIN, ClusterFolder
 from corgi.server.example import new_cluster_id
 from corgi.server.kubernetes.pods import Pods
 from corgi.server.machine_files import Site, write_files
-from corgi.tls.certificates import hosts_of, read_certificates
+from corgi.wire.tls.certificates import hosts_of, read_certificates
 
 SECRET_FOLDER = "secret"
 VALUES_FILE = "values.yaml"

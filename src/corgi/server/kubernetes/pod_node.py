@@ -16,7 +16,6 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation, same_history
 from corgi.client.corgi import Corgi
-from corgi.runtime.folder import read_identity
 from corgi.server import logs
 from corgi.server.assemble import Mode
 from corgi.server.joining import join
@@ -24,6 +23,7 @@ from corgi.server.kubernetes.members import Connect, ask_any, poll_delays
 from corgi.server.kubernetes.pods import PodConfig
 from corgi.server.kubernetes.volume import adopt_spool, discard_node
 from corgi.server.run import Ready, run_node
+from corgi.server.runtime.folder import read_identity
 from corgi.server.signals import daemon_signals
 
 FOUNDING_S = 2.0  # a founder learns of the founding well within this time, and then need not join

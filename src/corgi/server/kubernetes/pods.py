@@ -18,11 +18,11 @@ import msgspec
 from corgi.base.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX
-from corgi.runtime.folder import IDENTITY, read_identity
 from corgi.server.config import ServerConfig, check
 from corgi.server.joining import remembered
 from corgi.server.relocation import relocated
-from corgi.tls.certificates import name_of, read_certificates
+from corgi.server.runtime.folder import IDENTITY, read_identity
+from corgi.wire.tls.certificates import name_of, read_certificates
 
 PODS_MAX = FOUNDERS_MAX  # any size must be able to found a cluster
 NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from corgi.backup.stores import open_node_store
 from corgi.base.errors import CorgiError
 from corgi.server.assemble import check_certificate
+from corgi.server.backup.stores import open_node_store
 from corgi.server.config import check, gather, warnings_of
 from corgi.server.kubernetes.members import Connect, ask_any
 from corgi.server.kubernetes.pods import PodConfig, Pods
-from corgi.tls.certificates import name_of, read_certificates
+from corgi.wire.tls.certificates import name_of, read_certificates
 
 
 def check_configuration(

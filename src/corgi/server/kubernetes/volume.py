@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from corgi.base.errors import CorgiError
-from corgi.runtime.durable import make_folder, sync_folder
-from corgi.runtime.folder import ASKING, SPOOL, lock_folder
+from corgi.server.runtime.durable import make_folder, sync_folder
+from corgi.server.runtime.folder import ASKING, SPOOL, lock_folder
 
 
 def discard_node(data: Path) -> None:

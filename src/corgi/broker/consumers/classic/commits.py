@@ -42,8 +42,8 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.waits import error_number_of, for_each, submit
-from corgi.state.commands import Owner
-from corgi.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
+from corgi.core.state.commands import Owner
+from corgi.core.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 
 ATTEMPTS_MAX = 3  # attempts at a transfer that races with another
 MOVES_MAX = 2  # attempts at a commit whose cursor turns out to have another owner

@@ -19,8 +19,8 @@ from corgi.broker.consumers.classic.member import NEVER
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import error_number_of
-from corgi.state.commands import Owner
-from corgi.state.cursors import Cursor
+from corgi.core.state.commands import Owner
+from corgi.core.state.cursors import Cursor
 
 GENERATION_BITS = 16
 RETRY_S = 0.1

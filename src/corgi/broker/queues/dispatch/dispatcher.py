@@ -40,7 +40,7 @@ from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.queues.dispatch.withheld import Withheld
 from corgi.broker.service.scopes import scoped
-from corgi.state.settled import Settled
+from corgi.core.state.settled import Settled
 
 RUN_MAX = 64  # messages of one queue that a worker receives at once
 

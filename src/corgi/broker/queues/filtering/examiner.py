@@ -25,10 +25,10 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.queues.workers import awaits_reports
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.state.index import Entry
-from corgi.state.outcomes import Outcome
-from corgi.state.reclaim import SettledByAll, decided_end
-from corgi.state.settlement_records import EXAMINED_MAX, Examination, SettledKey, Settlement, encode_settlement
+from corgi.core.state.index import Entry
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.reclaim import SettledByAll, decided_end
+from corgi.core.state.settlement_records import EXAMINED_MAX, Examination, SettledKey, Settlement, encode_settlement
 
 STEP_RECORDS = 256  # matched in one step
 RECORD_COST = 2_048  # matching a record takes about as long as delivering this many bytes

@@ -33,9 +33,9 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import JobReader
 from corgi.broker.service.waits import barrier, end_of_iteration, failure_of, submit
-from corgi.delivery.ports import ReadValue
-from corgi.state.commands import guard_producer_at
-from corgi.state.index import PartitionLog
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.commands import guard_producer_at
+from corgi.core.state.index import PartitionLog
 
 T = TypeVar("T")
 ROUND_WEIGHT = 2_000  # records of a round, which a single change may exceed

@@ -28,8 +28,8 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import end_of_iteration, failure_of
-from corgi.state.retry_table import Try
-from corgi.state.settled import Settled
+from corgi.core.state.retry_table import Try
+from corgi.core.state.settled import Settled
 
 RETRY_S = 0.25
 IN_FLIGHT_S = 0.05  # before a job that is to be woken is checked again; its worker may return it without a write

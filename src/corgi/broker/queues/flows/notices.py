@@ -29,7 +29,7 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import failure_of, submit
-from corgi.state.ending_ranges import Reason
+from corgi.core.state.ending_ranges import Reason
 from corgi.wire.outcome_messages import JOBS_MAX, JobQuery, JobReport
 
 Reports = Callable[[Partition, Sequence[JobQuery]], Awaitable[Sequence[JobReport]]]

@@ -7,8 +7,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.flows import EntryKind
 from corgi.base.ids import GroupId, Offset, TopicId
@@ -31,9 +31,9 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
 from corgi.broker.service.waits import failure_of
-from corgi.delivery.ports import ReadValue
-from corgi.state.index import PartitionLog
-from corgi.state.topics import Topic
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.topics import Topic
 from corgi.wire import flow_messages as f
 
 START_S = 3.0  # for which a request waits while the partition's flows are being loaded

@@ -15,7 +15,7 @@ from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import barrier
-from corgi.state.topics import Topic
+from corgi.core.state.topics import Topic
 from corgi.wire.messages import CreateTopic
 
 _CONFIG = {

@@ -26,9 +26,9 @@ from corgi.broker.queues.flows.notices import Reports
 from corgi.broker.queues.flows.records import Head
 from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.state.cursors import CursorKey
-from corgi.state.ending_ranges import Reason
-from corgi.state.index import PartitionLog
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.ending_ranges import Reason
+from corgi.core.state.index import PartitionLog
 from corgi.wire.outcome_messages import JobQuery
 
 AGE_FACTOR = 1.25  # of the results' retention, so that the outcome of a short flow has expired at its first visit

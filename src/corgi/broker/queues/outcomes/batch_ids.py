@@ -26,9 +26,9 @@ from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
-from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
-from corgi.state.index import PartitionLog
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import ID_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
+from corgi.core.state.index import PartitionLog
 from corgi.wire.outcome_messages import ClaimBatchId, ClaimBatchIdReply
 
 _FEATURE = Feature(levels.BATCH_IDS, "a batch's dedup_id", at_leader=True)

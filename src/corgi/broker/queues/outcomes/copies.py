@@ -20,7 +20,7 @@ from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import submit
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
 
 
 class JobCopies:

@@ -15,10 +15,10 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.cursors import CursorKey
-from corgi.state.settled_sets import Unrecorded
-from corgi.state.settlement_records import SettledKey
-from corgi.state.trace_notes import DeletionNote, TraceNote, encode_note
+from corgi.core.state.cursors import CursorKey
+from corgi.core.state.settled_sets import Unrecorded
+from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.trace_notes import DeletionNote, TraceNote, encode_note
 
 
 class EndingNotes(Service):

@@ -15,8 +15,8 @@ from corgi.base.ids import Offset
 from corgi.base.job_results import Ending, ending_key, token_of
 from corgi.base.settlements import EXPLANATIONS, FILTERED, STARTED_LATER, Cause
 from corgi.broker.queues.outcomes.sources import SettledJob, Sources
-from corgi.state.ending_ranges import EndingRanges, Reason
-from corgi.state.index import PartitionLog
+from corgi.core.state.ending_ranges import EndingRanges, Reason
+from corgi.core.state.index import PartitionLog
 
 _FORGOTTEN = Ending("result_expired")
 _ENDINGS = {

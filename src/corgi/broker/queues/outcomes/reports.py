@@ -45,9 +45,9 @@ from corgi.broker.queues.outcomes.watch import TimerVersion, has_ended
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled
-from corgi.state.timer_keys import current_key, own_id
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Settled
+from corgi.core.state.timer_keys import current_key, own_id
 from corgi.wire.lookup_messages import KeyRecord
 from corgi.wire.outcome_messages import NO_PROGRESS, AwaitJobs, JobQuery, JobReport, scope_of
 

@@ -34,7 +34,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
 from corgi.wire.outcome_messages import (
     AwaitJobs,
     AwaitJobsReply,

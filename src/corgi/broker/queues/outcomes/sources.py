@@ -12,7 +12,7 @@ from corgi.base.limits import MIB
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.state.index import PartitionLog
+from corgi.core.state.index import PartitionLog
 from corgi.wire.lookup_messages import KeyRecord
 
 REPLY_BYTES_MAX = 4 * MIB

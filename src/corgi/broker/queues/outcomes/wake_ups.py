@@ -37,10 +37,10 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.broker.service.steps import STEP
 from corgi.broker.service.waits import end_of_iteration, failure_of
-from corgi.state.index import PartitionLog
-from corgi.state.retry_table import NO_RETRIES, RetryTable
-from corgi.state.settlement_records import SettledKey
-from corgi.state.topics import Topic
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.retry_table import NO_RETRIES, RetryTable
+from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.topics import Topic
 
 ROUND_S = 0.05  # the shortest pause between two rounds
 ITEM_PAUSE_S = 0.000_02  # added for each item that a round has compared, which bounds its share of a core

@@ -45,15 +45,15 @@ from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
-from corgi.delivery.ports import ReadValue
-from corgi.state import dedup
-from corgi.state.commands import guard_producer_at
-from corgi.state.data_records import data_record
-from corgi.state.index import Entry, PartitionLog
-from corgi.state.outcomes import Outcome
-from corgi.state.settled import NOTHING, Try, ranges_of
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.state.topics import Topic
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state import dedup
+from corgi.core.state.commands import guard_producer_at
+from corgi.core.state.data_records import data_record
+from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled import NOTHING, Try, ranges_of
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic, TopicReply
 from corgi.wire.queue_bounds import REASON_MAX
 

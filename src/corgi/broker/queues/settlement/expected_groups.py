@@ -19,10 +19,10 @@ from corgi.base.topic_settings import NO_LIMITS, ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.state.index import PartitionLog
-from corgi.state.machine import Machine
-from corgi.state.settlement_records import SettledKey, Settlement
-from corgi.state.topics import Topic
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.machine import Machine
+from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.topics import Topic
 
 
 class ExpectedGroups:

@@ -29,9 +29,9 @@ from corgi.broker.queues.transitions import Fate, State, is_exhausted, transitio
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.retry_table import LAST_ATTEMPT, UNORDERED, is_member
-from corgi.state.settled import NOTHING, RANGES_MAX, Try
-from corgi.state.settlement_records import NO_WAIT, SUSPECT, Leased, Settlement
+from corgi.core.state.retry_table import LAST_ATTEMPT, UNORDERED, is_member
+from corgi.core.state.settled import NOTHING, RANGES_MAX, Try
+from corgi.core.state.settlement_records import NO_WAIT, SUSPECT, Leased, Settlement
 from corgi.wire.queue_bounds import REASON_MAX
 
 EXPIRIES_AT_ONCE = 500  # for each consumer group and tick

@@ -32,10 +32,10 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
-from corgi.state.index import PartitionLog
-from corgi.state.reclaim import decided_end, is_awaited
-from corgi.state.settled import Settled
-from corgi.state.settlement_records import SettledKey
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.reclaim import decided_end, is_awaited
+from corgi.core.state.settled import Settled
+from corgi.core.state.settlement_records import SettledKey
 
 CHECK_S = 1.0
 READ_AHEAD_MS = 2_500  # a chunk's directory is requested this long before its first message is too old

@@ -21,12 +21,12 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in
-from corgi.state.outcomes import Outcome
-from corgi.state.reclaim import is_awaited
-from corgi.state.retry_table import is_member
-from corgi.state.settled import RANGES_MAX
-from corgi.state.settled_sets import Overtaken
-from corgi.state.settlement_records import SettledKey
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.reclaim import is_awaited
+from corgi.core.state.retry_table import is_member
+from corgi.core.state.settled import RANGES_MAX
+from corgi.core.state.settled_sets import Overtaken
+from corgi.core.state.settlement_records import SettledKey
 
 WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
 

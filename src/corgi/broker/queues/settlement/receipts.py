@@ -30,8 +30,8 @@ from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.doubts import answer_in_doubt
 from corgi.broker.service.host import ServiceHost
-from corgi.state.index import PartitionLog
-from corgi.state.settled import Try
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Try
 from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX
 from corgi.wire.queue_messages import SettleMessages
 

@@ -9,8 +9,8 @@ from corgi.base.ids import CHECKPOINTS, GroupId
 from corgi.base.settlements import Cause
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.host import ServiceHost
-from corgi.state.outcomes import Outcome
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement, stored_form
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, stored_form
 
 SUBMIT_S = 5.0
 

@@ -59,15 +59,15 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_writable
 from corgi.broker.service.waits import error_number_of
-from corgi.state import dedup
-from corgi.state.commands import guard_producer_at
-from corgi.state.data_records import data_record
-from corgi.state.dedup import DedupEntry
-from corgi.state.machine import Machine
-from corgi.state.outcomes import Outcome
-from corgi.state.settled import Settled, Try, ranges_of, tries_max
-from corgi.state.settled_sets import can_reopen
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.state import dedup
+from corgi.core.state.commands import guard_producer_at
+from corgi.core.state.data_records import data_record
+from corgi.core.state.dedup import DedupEntry
+from corgi.core.state.machine import Machine
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.settled import Settled, Try, ranges_of, tries_max
+from corgi.core.state.settled_sets import can_reopen
+from corgi.core.state.settlement_records import SettledKey, Settlement
 from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 

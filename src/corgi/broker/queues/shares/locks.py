@@ -21,8 +21,8 @@ from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.queues.shares.sessions import Share, ShareSession
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
-from corgi.state.settled import ranges_of
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.settled import ranges_of
+from corgi.core.state.settlement_records import SettledKey, Settlement
 
 
 def logs_holders(host: ServiceHost, group: GroupId) -> bool:

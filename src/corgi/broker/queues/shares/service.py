@@ -50,10 +50,10 @@ from corgi.broker.queues.transitions import Fate, State, Transition, transition
 from corgi.broker.service.group_settings import LOCKS_MAX, SETTINGS, ShareSettings
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.index import PartitionLog
-from corgi.state.settled import ranges_of
-from corgi.state.settled_sets import sets_max
-from corgi.state.settlement_records import NO_WAIT, SettledKey, Settlement
+from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import ranges_of
+from corgi.core.state.settled_sets import sets_max
+from corgi.core.state.settlement_records import NO_WAIT, SettledKey, Settlement
 
 SESSIONS_MAX = 2_000
 ACKNOWLEDGEMENTS_MAX = SETTINGS[LOCKS_MAX].maximum  # per partition and request: no member holds more messages

@@ -17,7 +17,7 @@ from corgi.broker.queues.settlement.leasing import Terms
 from corgi.broker.service.group_settings import ShareSettings
 from corgi.broker.service.scopes import Scope, scoped
 from corgi.broker.service.tasks import NoClient
-from corgi.delivery.turns import Turn
+from corgi.core.delivery.turns import Turn
 
 ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
 GAP = 0  # the client did not find the message in the response

@@ -34,7 +34,7 @@ from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import JobReader
 from corgi.broker.service.service import Service
-from corgi.delivery.ports import ReadValue
+from corgi.core.delivery.ports import ReadValue
 from corgi.wire.batch_cancel_messages import CancelBatchJobs, CancelBatchJobsReply, ReadBatch, ReadBatchReply
 
 T = TypeVar("T")

@@ -39,7 +39,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import JobReader, TimerReader
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import stepwise
-from corgi.delivery.ports import ReadValue
+from corgi.core.delivery.ports import ReadValue
 from corgi.wire.steering_messages import CancelTasks, CancelTasksReply
 
 EXAMINED_MAX = 2_000  # jobs or timers, in one request

@@ -32,9 +32,9 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state import dedup
-from corgi.state.data_records import request_entry
-from corgi.state.dedup import DedupEntry
+from corgi.core.state import dedup
+from corgi.core.state.data_records import request_entry
+from corgi.core.state.dedup import DedupEntry
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
 MessagesOf = Callable[[Partition, bytes, Offset], Awaitable[list[Offset]]]

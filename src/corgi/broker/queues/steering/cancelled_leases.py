@@ -17,7 +17,7 @@ from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import Worker, continuing_jobs
-from corgi.state.settlement_records import Settlement
+from corgi.core.state.settlement_records import Settlement
 
 
 def record_leases(consumers: GroupConsumers, offsets: Iterable[Offset], cancellation: Settlement) -> Settlement:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 
-from corgi.auth.access import Operation
 from corgi.base import levels
+from corgi.base.auth.access import Operation
 from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
@@ -16,7 +16,7 @@ from corgi.broker.access.permissions import on_topic
 from corgi.broker.service.end_notices import notice_topic_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.topics import Topic
+from corgi.core.state.topics import Topic
 from corgi.wire.steering_messages import CheckNotices, CheckNoticesReply
 
 

@@ -33,9 +33,9 @@ from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.delivery.values import Waiter
-from corgi.state.index import Entry, PartitionLog
-from corgi.state.settled import Settled
+from corgi.core.delivery.values import Waiter
+from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.settled import Settled
 
 LONG_MESSAGES = 1_000
 SHORT_MESSAGES = 100

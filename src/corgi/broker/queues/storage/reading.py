@@ -19,8 +19,8 @@ from corgi.base.limits import MIB
 from corgi.base.objects import is_object
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.batch_cache import StoredBatch, for_delivery
-from corgi.delivery.values import Waiter
-from corgi.state.index import Entry, PartitionLog
+from corgi.core.delivery.values import Waiter
+from corgi.core.state.index import Entry, PartitionLog
 
 AHEAD_MESSAGES = 100  # values are read ahead for this many messages
 SET_ASIDE_MS = 2_000  # after which a message in an unreadable object is tried again

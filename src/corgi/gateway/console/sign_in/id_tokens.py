@@ -8,11 +8,11 @@ from joserfc.errors import JoseError
 from joserfc.jwt import JWTClaimsRegistry
 
 from corgi._internal import provider_timeout_s
-from corgi.auth.providers import Algorithm, Provider
+from corgi.base.auth.providers import Algorithm, Provider
 from corgi.base.errors import CorgiError
 from corgi.gateway.options import SignInOptions
-from corgi.runtime.identity import access_tokens
-from corgi.runtime.identity.key_sets import fetch_keys
+from corgi.server.runtime.identity import access_tokens
+from corgi.server.runtime.identity.key_sets import fetch_keys
 
 LEEWAY_S = 60  # for a difference between the clocks
 _HINT = "check the gateway's --sign-in-issuer, its --sign-in-client-id and its clock"

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from corgi._internal import Pause, oauth, provider_timeout_s, request_json
-from corgi.auth.sasl import TOKEN_BYTES_MAX
+from corgi.base.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.gateway.console.sign_in.attempts import Attempt

@@ -1,0 +1,164 @@
+"""Records of DATA commands: state changes that take effect together with the command's appends, or not at all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from corgi.base import levels
+from corgi.base.command import FORMAT_VERSION, Item
+from corgi.base.declarations import Origin
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.base.levels import Level
+from corgi.core.state.dedup import BatchEntry, DedupEntry, Freed, Published, ReservedEntry, RetryEntry, UniqueEntry
+from corgi.core.state.freeze import check_not_frozen
+from corgi.core.state.group_state import GroupState
+from corgi.core.state.outcomes import AppendResult
+from corgi.core.state.reset_steps import ResetStep, stage_step
+from corgi.core.state.schedules import Deleted, Fired, Phase, Schedule, Transition
+from corgi.core.state.settled import with_ranges
+from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.unique_names import has_ended
+
+Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition | ResetStep
+Commit = Callable[[Sequence[AppendResult]], None]
+
+
+class DataRecordKind(IntEnum):
+    """The numbers are stored on disk and never change."""
+
+    DEDUP_ENTRY = 30
+    SCHEDULE = 31
+    SCHEDULE_FIRED = 32
+    SCHEDULE_DELETED = 33
+    DEDUP_FREED = 34
+    RESERVED_ENTRY = 35
+    SCHEDULE_TRANSITION = 36
+    RETRY_ENTRY = 37
+    BATCH_ENTRY = 38
+    RESET_STEP = 39
+    UNIQUE_ENTRY = 40
+
+
+_TYPES: dict[int, type[Record]] = {
+    DataRecordKind.DEDUP_ENTRY: DedupEntry,
+    DataRecordKind.SCHEDULE: Schedule,
+    DataRecordKind.SCHEDULE_FIRED: Fired,
+    DataRecordKind.SCHEDULE_DELETED: Deleted,
+    DataRecordKind.DEDUP_FREED: Freed,
+    DataRecordKind.RESERVED_ENTRY: ReservedEntry,
+    DataRecordKind.SCHEDULE_TRANSITION: Transition,
+    DataRecordKind.RETRY_ENTRY: RetryEntry,
+    DataRecordKind.BATCH_ENTRY: BatchEntry,
+    DataRecordKind.RESET_STEP: ResetStep,
+    DataRecordKind.UNIQUE_ENTRY: UniqueEntry,
+}
+_LATER_LEVELS: dict[int, Level] = {
+    DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
+    DataRecordKind.RESERVED_ENTRY: levels.RESERVED_DEDUP_IDS,
+    DataRecordKind.SCHEDULE_TRANSITION: levels.SCHEDULE_MOVES,
+    DataRecordKind.RETRY_ENTRY: levels.CONTINUED_JOBS,
+    DataRecordKind.BATCH_ENTRY: levels.BATCH_IDS,
+    DataRecordKind.RESET_STEP: levels.ORDERED_RESETS,
+    DataRecordKind.UNIQUE_ENTRY: levels.UNIQUE_JOBS,
+}
+_KINDS = {form: kind for kind, form in _TYPES.items()}
+_DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
+    kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()
+}
+
+
+def data_record(record: Record) -> tuple[int, bytes]:
+    """Return a record in the form that ``encode_data`` takes."""
+    stored = record.stored_fields() if isinstance(record, Schedule) else record
+    return _KINDS[type(record)], msgspec.msgpack.encode(stored)
+
+
+def request_entry(entry: DedupEntry, level: Level) -> tuple[int, bytes]:
+    """Return the record by which a repeated request of an operator is recognised, in the form for this level."""
+    if level < levels.RESERVED_DEDUP_IDS:
+        return data_record(entry)
+    return data_record(ReservedEntry(entry.id, entry.token, entry.window_ms))
+
+
+def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
+    """Check a command's only record, and return the function that applies it. Raises CorgiError on every replica."""
+    item = items[0]
+    needed = _LATER_LEVELS.get(item.kind, levels.DATA_RECORDS)
+    if state.level < needed or len(items) > 1 or item.version != FORMAT_VERSION or item.kind not in _TYPES:
+        raise CorgiError("unsupported-version", f"records of kind {item.kind} have no rule yet")
+    try:
+        record = _DECODERS[item.kind].decode(item.body)
+    except (msgspec.DecodeError, ValueError):
+        raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
+    if isinstance(record, DedupEntry):
+        horizon_ms = state.advance_retry_horizon()
+        job_has_ended = partial(has_ended, state) if state.level >= levels.UNIQUE_JOBS else None
+        if isinstance(record, UniqueEntry):  # even a refused call makes the table count as in use, for its warning
+            state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + levels.remembered_ms(state.level))
+        state.dedup_ids.check(record, state.elapsed_ms, state.level, horizon_ms, job_has_ended)
+        if isinstance(record, BatchEntry):
+            state.dedup_ids.check(record.uncommitted(), state.elapsed_ms, state.level, horizon_ms)
+        return partial(_add_entry, state, record)
+    if isinstance(record, Freed):
+        return lambda _: state.dedup_ids.free(record, state.elapsed_ms)
+    change = stage_step(state, record) if isinstance(record, ResetStep) else _stage_schedule(state, record)
+    return lambda _: change()
+
+
+def _stage_schedule(state: GroupState, record: Schedule | Fired | Deleted | Transition) -> Callable[[], None]:
+    if (old := state.schedules.by_key.get((record.topic, record.name))) is not None:
+        check_not_frozen(state.partitions, old.topic, old.partition)
+    if isinstance(record, Schedule):
+        check_not_frozen(state.partitions, record.topic, record.partition)
+        if (record.topic, record.partition) not in state.partitions:
+            raise CorgiError("partition-not-open")
+        if record.owner is not None and state.level < levels.OWNERS:
+            record = msgspec.structs.replace(record, owner=None)  # as the replicas of an older release read it
+        if state.level < levels.SCHEDULE_MOVES:
+            record = msgspec.structs.replace(record, generation=0, phase=Phase.ACTIVE)
+        if state.level < levels.DECLARATIONS:
+            record = msgspec.structs.replace(record, origin=Origin.UNKNOWN)
+        return state.schedules.stage_put(record, state.applied)
+    if isinstance(record, Fired):
+        return state.schedules.stage_fired(record)
+    if isinstance(record, Transition):
+        return state.schedules.stage_transition(record, state.applied)
+    return state.schedules.stage_delete(record)
+
+
+def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendResult]) -> None:
+    offset: int = results[0].base_offset if results else 0
+    if isinstance(entry, BatchEntry):
+        offset = entry.offset
+        state.dedup_ids.add(entry.uncommitted(), offset, state.elapsed_ms, state.log_time_ms, state.level)
+    state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
+    if state.level >= levels.ELAPSED_TIME:
+        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)
+    if isinstance(entry, UniqueEntry):
+        job = Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms)
+        state.dedup_ids.put_name(entry.name, job)
+    if isinstance(entry, RetryEntry) and results:
+        _settle_copy(state, entry, offset)
+
+
+def _settle_copy(state: GroupState, entry: RetryEntry, offset: int) -> None:
+    """Settle the messages from ``offset`` on, which this command has appended."""
+    log = state.partitions.get((TopicId(entry.topic), entry.partition))
+    if log is None:
+        return
+    declared = set(log.settings.settling_groups)
+    groups = declared.intersection(entry.settled_for)
+    if declared:  # a retry is not meant for undeclared consumer groups either
+        groups |= set(state.settled.by_partition.get((log.topic, log.partition), ())) - declared
+    for group in sorted(groups):
+        key = SettledKey(group, log.topic, log.partition)
+        settled = state.settled_set(group, log)
+        if state.settled.find(key) is None:
+            settled = settled._replace(created_ms=state.elapsed_ms, unstarted=True)
+        state.settled.put(key, with_ranges(settled, [(offset, log.end)]))

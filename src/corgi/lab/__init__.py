@@ -1,0 +1,1 @@
+"""The harnesses that test and measure Corgi. Only their commands import them."""

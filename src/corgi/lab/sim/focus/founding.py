@@ -1,0 +1,24 @@
+"""The focus on nodes that start with empty disks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from random import Random
+from typing import ClassVar
+
+from corgi.lab.sim.cluster import ClusterOptions
+from corgi.lab.sim.focus.scenario import Scenario
+
+
+class EmptyDisks(Scenario):
+    """Any set of disks is missing while transactional clients work."""
+
+    workloads: ClassVar[Mapping[str, object]] = {"transactions": True}
+    fault_kinds = ("empty-start",)
+    calm_s = 2.5
+    checks = ("founded-twice",)
+
+    @classmethod
+    def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
+        return replace(drawn, nodes=chance.choice((3, 3, 5)))

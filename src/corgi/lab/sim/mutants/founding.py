@@ -1,0 +1,37 @@
+"""Mutants that let empty disks pass for a new cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from corgi.core.paxos.founding import Founding
+from corgi.lab.sim.mutants.mutant import Mutant
+from corgi.lab.sim.run import Options
+
+
+def found_with_majority() -> tuple[object, str, property]:
+    return Founding, "_quorum", property(lambda self: self._majority)
+
+
+def ignore_histories() -> tuple[object, str, property]:
+    return Founding, "has_quorum", property(lambda self: 1 + len(self._candidates) >= self._quorum)
+
+
+def join_as_founder() -> tuple[object, str, Callable[..., bool]]:
+    return Founding, "_belongs_to", lambda *_: True
+
+
+EMPTY_DISKS = Options(focus="empty-disks")
+
+FOUNDING_MUTANTS: dict[str, Mutant] = {
+    "majority-founds": Mutant(
+        "only all members together found a cluster",
+        (found_with_majority, ignore_histories),
+        ("founded-twice",),
+        0.3,
+        EMPTY_DISKS,
+    ),
+    "new-disk-as-founder": Mutant(
+        "a disk that the incarnation does not list rejoins", (join_as_founder,), ("founded-twice",), 0.4, EMPTY_DISKS
+    ),
+}
