@@ -53,14 +53,14 @@ def levels_and_releases(text: str) -> list[str]:
 def test_every_page_is_in_the_navigation() -> None:
     navigation = str(tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"])
     pages = {str(page.relative_to(DOCS)) for page in MANUAL[1:]}
-    assert set(re.findall(r"[\w/-]+\.md", navigation)) == pages | {"adr/README.md"}
+    assert set(re.findall(r"[\w/-]+\.md", navigation)) == pages
 
 
 def test_the_table_of_pages_lists_every_page() -> None:
     page = DOCS / "index.md"
     rows = "\n".join(line for line in prose(page).splitlines() if line.startswith("| "))
     listed = {page.parent / path for path in re.findall(r"\]\(([\w/-]+\.md)\)", rows)}
-    assert not {*MANUAL[1:], DOCS / "adr/README.md"} - listed - {DOCS / "index.md"}
+    assert not {*MANUAL[1:]} - listed - {DOCS / "index.md"}
 
 
 def test_the_readme_is_short() -> None:
