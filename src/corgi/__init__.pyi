@@ -26,7 +26,6 @@ from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, T
 from corgi.client.admin.worker_lists import WorkerDescription
 from corgi.client.app.app import App
 from corgi.client.app.context import BlockingContext, Context
-from corgi.client.app.errors import FinalError, WaitTimeoutError
 from corgi.client.app.function import AsyncFunction, BlockingFunction, Function, PlainFunction
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
@@ -43,6 +42,8 @@ from corgi.client.consume.receiver import Receiver
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY
 from corgi.client.consume.subscription import Subscription
 from corgi.client.corgi import Corgi, connect
+from corgi.client.flows.journal import JobChild, JobStep
+from corgi.client.flows.replay.errors import FinalError, WaitTimeoutError
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, Receipt, TopicDescription
 from corgi.client.pages import Page
 from corgi.client.publish.atomic import Atomic, AtomicReceipt
@@ -52,7 +53,6 @@ from corgi.client.publish.timers import Timer, TimerList
 from corgi.client.results.batch_format import BatchResult
 from corgi.client.results.batches import JobBatch
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
-from corgi.client.results.journal import JobChild, JobStep
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.transport.endpoint import TLS, Endpoint
 from corgi.client.transport.token_sources import ClientCredentials, TokenFile

@@ -59,7 +59,7 @@ from corgi.client.results.snapshots import (
     snapshot_of,
     submitted_id,
 )
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json
 from corgi.client.transport.renewal_claims import claim_renewal

@@ -23,7 +23,7 @@ from corgi.client.consume.store import (
     StoreTroubleError,
 )
 from corgi.client.consume.timed import poll_leases
-from corgi.client.trace.context import TraceHeaders, current_trace, follow_trace, trace_of
+from corgi.client.trace_context import TraceHeaders, current_trace, follow_trace, trace_of
 from corgi.client.transport.endpoint import resolve
 
 __all__ = [

@@ -22,8 +22,8 @@ from corgi.cli.output import OutputOption, print_json, print_table, print_value,
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
+    from corgi.client.flows.journal import JobStep
     from corgi.client.results.job import SubmittedJob
-    from corgi.client.results.journal import JobStep
     from corgi.client.results.snapshots import JobSnapshot
 
 CHILDREN_SHOWN = 20  # of each call, in a table

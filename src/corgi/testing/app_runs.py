@@ -9,11 +9,11 @@ from corgi.base.job_results import TOKEN_CHARACTERS
 from corgi.base.part_names import steps_name
 from corgi.client.app.app import App
 from corgi.client.app.declarations import GROUP
-from corgi.client.app.flow import Skips
 from corgi.client.app.runner import AppRun
 from corgi.client.consume.handlers.runner import RunStatistics
+from corgi.client.flows.replay.flow import Skips
+from corgi.client.flows.requests import read_flow
 from corgi.client.messages import TopicDescription
-from corgi.client.results.flow_requests import read_flow
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 

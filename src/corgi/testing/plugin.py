@@ -59,7 +59,7 @@ class RunningBroker:
             skip_sleeps: End each ``job.sleep`` at once.
             skip_timeouts: Let each ``job.wait_for`` that has a timeout and no value time out at once.
         """
-        from corgi.client.app.flow import Skips
+        from corgi.client.flows.replay.flow import Skips
         from corgi.testing.app_runs import run_until_idle
 
         return await run_until_idle(app, self.servers, only, Skips(True, skip_sleeps, skip_timeouts))

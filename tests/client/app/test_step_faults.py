@@ -11,7 +11,7 @@ from app_support import app_of, until_state, working
 import corgi
 from corgi.base import levels
 from corgi.broker.queues.flows.records import is_head_key
-from corgi.client.app.children import Children
+from corgi.client.flows.replay.children import Children
 from results_support import error_of
 from virtual_cluster import VirtualCluster
 

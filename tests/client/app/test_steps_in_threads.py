@@ -10,7 +10,7 @@ from contextvars import ContextVar
 import pytest
 
 import corgi
-from corgi.client.app.flow import Flow
+from corgi.client.flows.replay.flow import Flow
 from corgi.testing.plugin import corgi_embedded
 from waiting import PATIENCE_S, eventually, eventually_sync
 
@@ -213,7 +213,7 @@ def be_late(monkeypatch):
             self._loop.call_soon(answers.release)
 
     monkeypatch.setattr(Flow, "_update", update_and_report)
-    monkeypatch.setattr("corgi.client.app.flow.THREAD_PAUSES", 100 * PATIENCE_S)
+    monkeypatch.setattr("corgi.client.flows.replay.flow.THREAD_PAUSES", 100 * PATIENCE_S)
     return lambda: answers.acquire(timeout=PATIENCE_S)
 
 

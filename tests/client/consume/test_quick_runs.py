@@ -15,7 +15,7 @@ from corgi.client.consume.handlers.quick_runner import RUN_MAX, QuickRunner
 from corgi.client.consume.handlers.runner import HandlerRunner
 from corgi.client.consume.leases.prefetch import Prefetch
 from corgi.client.consume.leases.queue_source import QueueSource
-from corgi.client.trace.context import current_trace
+from corgi.client.trace_context import current_trace
 from waiting import eventually
 
 CLIENT = str(Path(corgi.__file__).parent / "client")

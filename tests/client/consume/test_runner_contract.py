@@ -21,7 +21,7 @@ from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.part_names import dead_topic
 from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.handlers import threads
-from corgi.client.trace.context import current_trace
+from corgi.client.trace_context import current_trace
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

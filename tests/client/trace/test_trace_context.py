@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.client.trace.context import follow_trace, trace_of, with_current_trace
+from corgi.client.trace_context import follow_trace, trace_of, with_current_trace
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long

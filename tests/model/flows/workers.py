@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import corgi
 from corgi.base.job_results import FIRST_OFFSET, offset_in
-from corgi.client.app.flow import token_of_flow
+from corgi.client.flows.replay.flow import token_of_flow
 from model.flows.plans import FUNCTIONS, branches_of, named
 from model.flows.rules import TIMED_OUT, Task
 from model.states import Mismatch

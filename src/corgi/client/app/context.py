@@ -30,16 +30,16 @@ from uuid import uuid4
 
 from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.client.app.children import Call, first_token
-from corgi.client.app.errors import Interrupted, StepError
-from corgi.client.app.flow import Flow, token_of_flow
-from corgi.client.app.value_types import ValueType
 from corgi.client.arguments import Duration, Headers, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.threads import future_safe
+from corgi.client.flows.replay.children import Call, first_token
+from corgi.client.flows.replay.errors import Interrupted, StepError
+from corgi.client.flows.replay.flow import Flow, token_of_flow
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
 from corgi.client.results.job import JobFailed
+from corgi.client.value_types import ValueType
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 A = TypeVarTuple("A")

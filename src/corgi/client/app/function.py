@@ -11,10 +11,8 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Un
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.client.app.children import Call
 from corgi.client.app.context import Callee, Context
 from corgi.client.app.declarations import FunctionQueue, missing_topic, resolve
-from corgi.client.app.following import following, running_job
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox, checked_outbox
 from corgi.client.app.signature import Signature
@@ -24,6 +22,8 @@ from corgi.client.blocking.generated.job_batch import JobBatch as BlockingBatch
 from corgi.client.blocking.generated.submitted_job import SubmittedJob as BlockingJob
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.corgi import Corgi
+from corgi.client.flows.replay.children import Call
+from corgi.client.flows.replay.following import following, running_job
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Key, check_items, pair_of
 from corgi.client.results.batches import BatchOptions, JobBatch

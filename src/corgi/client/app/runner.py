@@ -7,21 +7,17 @@ import inspect
 import operator
 import threading
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import GROUP, prepare_worker
-from corgi.client.app.errors import FinalError, Interrupted, StepError, leaves
-from corgi.client.app.flow import Flow, Skips
-from corgi.client.app.following import running_job
 from corgi.client.app.function import Function
-from corgi.client.app.journal_updates import JournalUpdates
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handler_run import HandlerRun
@@ -33,13 +29,16 @@ from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.handlers.threads import THREADS_MAX, DaemonPool
 from corgi.client.consume.leases.queue_source import Survivors
 from corgi.client.consume.options import DEFAULT_START, consume_options
-from corgi.client.consume.retry_policy import Rejected, RetryPolicy, Waiting, error_text
+from corgi.client.consume.retry_policy import Rejected, RetryPolicy
 from corgi.client.consume.run import run_supervised
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
+from corgi.client.flows.replay.flow import Skips
+from corgi.client.flows.replay.following import running_job
+from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.steps import Steps
 from corgi.client.results.watch import is_outage
 
-T = TypeVar("T")
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
 NO_SKIPS = Skips()
 RETRY_S = 1.0  # between attempts to prepare the topics during an outage
@@ -136,95 +135,6 @@ class AppRun(HandlerRun):
         return {topic: "all" if one._execution.in_thread else "unordered" for topic, one in self._functions.items()}
 
 
-class _Steps:
-    """The flow of one attempt, which begins with its first step. ``task`` runs the function, unless a thread does."""
-
-    def __init__(
-        self,
-        updates: JournalUpdates,
-        job: Delivered[bytes],
-        skips: Skips,
-        task: asyncio.Task[None] | None,
-        step_threads: Executor,
-    ) -> None:
-        self.loop = updates.shell.loop
-        self._step_threads = step_threads
-        self._in_threads: set[Future[Any]] = set()
-        self.thread: threading.Thread | None = None
-        interrupt = None if task is None else task.cancel
-        self._new_flow: Callable[[], Flow] | None = partial(Flow, updates, job, skips, interrupt)
-        self._task = task
-        self._flow: Flow | None = None
-
-    def flow(self) -> Flow:
-        if self._new_flow is None:
-            raise asyncio.CancelledError
-        self._flow = self._flow or self._new_flow()
-        return self._flow
-
-    def run_in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
-        self._in_threads.add(call := self._step_threads.submit(work))
-        call.add_done_callback(self._in_threads.discard)
-        return asyncio.wrap_future(call)
-
-    async def wait_for_threads(self) -> None:
-        """Keep a cancelled job's key until its plain steps have returned, unless a timeout or a stop comes too."""
-        if self._task is not None and self._task.cancelling() <= 1:
-            await asyncio.gather(*map(asyncio.wrap_future, self._in_threads.copy()), return_exceptions=True)
-
-    def note_branch_thread(self) -> None:
-        if self._new_flow is not None:
-            self.flow().has_threads = True
-
-    @property
-    def is_waiting(self) -> bool:
-        return self._flow is not None and self._flow.postponement_s is not None
-
-    async def around(self, function: Awaitable[object]) -> object:
-        """Return the function's value. Raise Waiting if it has waited, even if it has caught its interruption."""
-        returned = None
-        try:
-            returned = await function
-        except BaseException as error:
-            if self.is_waiting and (_is_interruption(error) or self._follows_interrupted_future(error)):
-                if self._task is None and isinstance(error, asyncio.CancelledError):
-                    raise
-            elif isinstance(error, Exception) and await self._is_final(error) and not isinstance(error, Rejected):
-                raise FinalError(error_text(leaves(error)[0])) from error
-            else:
-                raise
-        finally:
-            self._new_flow = None
-            if self._flow is not None:
-                self._flow.end()
-            is_cancelled = self.is_waiting and self._task is not None and self._task.uncancel()
-        if is_cancelled:
-            raise asyncio.CancelledError
-        if self._flow is not None and self._flow.postponement_s is not None:
-            raise Waiting(self._flow.postponement_s)
-        return returned
-
-    def _follows_interrupted_future(self, error: BaseException) -> bool:
-        """Return whether a waiting function may have taken an interrupted thread for a failed one.
-
-        ``Future.exception`` returns the interruption like any error. A real error is raised again after the wait.
-        """
-        flow = self._flow
-        if self._task is not None or flow is None or not flow.has_threads or not isinstance(error, Exception):
-            return False
-        is_from_cleanup = error.__context__ is not None and _is_interruption(error.__context__)
-        return not (is_from_cleanup or flow.operations_behind(error))
-
-    async def _is_final(self, error: Exception) -> bool:
-        if self._flow is not None:
-            return await self._flow.failed(error)
-        return all(isinstance(one, StepError) for one in leaves(error))  # the first step was refused
-
-
-def _is_interruption(error: BaseException) -> bool:
-    return all(isinstance(one, asyncio.CancelledError | Interrupted) for one in leaves(error))
-
-
 class _FunctionRunner(ResultRunner):
     """Calls the function of each job's topic. Its handler, which the threads call, only calls its argument."""
 
@@ -247,7 +157,7 @@ class _FunctionRunner(ResultRunner):
         if not (function._signature.context_name or self.hooks.on_loop or self.hooks.in_place):
             return await self._run_function(attempt, function, Context(copy))
         task = None if function._execution.in_thread else attempt.task
-        steps = _Steps(self.updates, copy, self.skips, task, self.step_threads)
+        steps = Steps(self.updates, copy, self.skips, task, self.step_threads)
         try:
             return await steps.around(self._run_function(attempt, function, Context(copy, steps)))
         finally:

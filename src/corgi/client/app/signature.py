@@ -9,7 +9,7 @@ from typing import Any, get_args, get_type_hints
 
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
-from corgi.client.app.value_types import ValueType
+from corgi.client.value_types import ValueType
 
 _HINT = "compare the value with the function's annotations"
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

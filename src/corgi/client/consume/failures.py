@@ -23,12 +23,12 @@ from corgi.base.records import RecordFields
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, location
+from corgi.client.consume.failure_reports import FailureReporter, final_failure
 from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text, retry_request
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
 from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.core.backoff import Backoff
-from corgi.client.trace.attempts import FailureReporter, final_failure
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 

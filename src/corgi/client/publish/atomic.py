@@ -40,7 +40,7 @@ from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.publish.timers import Timer
 from corgi.client.publish.together import AT_ONCE, TimedMessage, publish_together, timing_of
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, PartitionKey, TwoPhases
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call

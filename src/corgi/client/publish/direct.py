@@ -24,7 +24,7 @@ from corgi.client.core.sender import DIRECT_PATIENCE_S, LEADER_TIMEOUT_MS
 from corgi.client.core.tickets import DirectAttempt, Ticket
 from corgi.client.messages import Receipt
 from corgi.client.publish.job_options import job_headers
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.direct_line import DirectLine
 from corgi.client.transport.direct_lines import IDLE_S, DirectLines
 from corgi.client.transport.shell import Shell

@@ -34,7 +34,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Value
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, error_in, info_of, route_of
 from corgi.client.transport.shell import Shell

@@ -34,7 +34,7 @@ from corgi.client.publish.once import publish_once
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
 from corgi.client.publish.timers import Timer, Timers
 from corgi.client.publish.together import TimedMessage, Timing, publish_together, timing_of
-from corgi.client.trace.context import current_trace, with_current_trace
+from corgi.client.trace_context import current_trace, with_current_trace
 from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT

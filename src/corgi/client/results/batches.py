@@ -41,7 +41,7 @@ from corgi.client.results.ids import JobAddress, new_token, parse_id
 from corgi.client.results.job import JobFailed, SubmittedJob
 from corgi.client.results.submitting import route_with_results, with_token
 from corgi.client.results.watch import JobWatch
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.write_calls import write_call
 from corgi.wire.outcome_messages import JobQuery, scope_of

@@ -13,9 +13,9 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
-from corgi.client.results.flow_requests import read_flow, send_value
+from corgi.client.flows.journal import JobStep
+from corgi.client.flows.requests import read_flow, send_value
 from corgi.client.results.ids import ANY_PARTITION, JobAddress
-from corgi.client.results.journal import JobStep
 from corgi.client.results.watch import JobWatch, Report, ask_about
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

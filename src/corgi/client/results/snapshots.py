@@ -8,11 +8,11 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import source_of, token_of
 from corgi.base.part_names import is_batches_name
+from corgi.client.flows.journal import JobChild, JobStep
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.ids import job_id_of
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
-from corgi.client.results.journal import JobChild, JobStep
 from corgi.client.transport.requests import route_of
 
 

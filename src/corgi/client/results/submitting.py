@@ -26,7 +26,7 @@ from corgi.client.publish.timers import Timer, timer_parts
 from corgi.client.results.ids import JobAddress, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.watch import JobWatch, ask_about
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import ask_for, read_before_write, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT, write_call

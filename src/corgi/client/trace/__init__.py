@@ -1,1 +1,1 @@
-"""Message traces in the SDK: searches, failure reports and W3C trace context propagation."""
+"""Message traces in the SDK: the events of a message, and the search for messages."""

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 import corgi
-from corgi.client.trace.context import current_trace
+from corgi.client.trace_context import current_trace
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

@@ -27,7 +27,7 @@ from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
 from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Supply
-from corgi.client.trace.context import follow_trace
+from corgi.client.trace_context import follow_trace
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")

@@ -54,7 +54,7 @@ from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
 from corgi.client.consume.store import NOT_BEGUN, ExactStore, HandlerFailedError, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
-from corgi.client.trace.context import follow_trace
+from corgi.client.trace_context import follow_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_bounds import DATABASE_NOTE

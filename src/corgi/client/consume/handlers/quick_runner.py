@@ -26,7 +26,7 @@ from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.results import has_results
 from corgi.client.consume.handlers.runner import HandlerRunner, decoded_value
-from corgi.client.trace.context import current_trace, follow
+from corgi.client.trace_context import current_trace, follow
 
 if TYPE_CHECKING:
     from corgi.client.consume.leases.queue_partition import QueuePartition

@@ -21,7 +21,7 @@ from corgi.client.consume.result_batches import pack, size_of
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, Value
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.transaction_bounds import PARTITIONS_MAX

@@ -35,7 +35,7 @@ from corgi.client.consume.lookups import in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.messages import Message
-from corgi.client.trace.context import current_trace, follow
+from corgi.client.trace_context import current_trace, follow
 from corgi.client.transport.shell import Shell
 
 V = TypeVar("V")

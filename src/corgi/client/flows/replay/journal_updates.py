@@ -19,7 +19,7 @@ from corgi.base.limits import KIB, MIB
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.backoff import Backoff
 from corgi.client.corgi import Corgi
-from corgi.client.results.journal import Journal
+from corgi.client.flows.journal import Journal
 from corgi.client.results.watch import RETRY_S, is_outage
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.flow_messages import (

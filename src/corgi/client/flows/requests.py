@@ -9,8 +9,8 @@ from corgi.base import flows
 from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind
 from corgi.client.codecs import Codec, codec_for
+from corgi.client.flows.journal import Journal
 from corgi.client.results.ids import JobAddress
-from corgi.client.results.journal import Journal
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.flow_messages import ReadFlow, ReadFlowReply, SendValue, SendValueReply

@@ -14,18 +14,18 @@ from corgi.base.flows import Entry, EntryKind, Parent
 from corgi.base.job_headers import check_job_options
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields, encode_batch
-from corgi.client.app.errors import StepError
-from corgi.client.app.following import following
-from corgi.client.app.journal_updates import JournalUpdates
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
+from corgi.client.flows.replay.errors import StepError
+from corgi.client.flows.replay.following import following
+from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
 from corgi.client.results.ids import JobAddress
 from corgi.client.results.submitting import route_with_results
 from corgi.client.results.watch import JobWatch, Report, is_outage
-from corgi.client.trace.context import with_current_trace
+from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.wire.flow_messages import CHILDREN_PER_REQUEST, SubmitChildren, SubmitChildrenReply
 from corgi.wire.messages import Metadata, MetadataReply

@@ -20,17 +20,17 @@ from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind
 from corgi.base.job_results import State
 from corgi.base.origin_headers import SCHEDULED_AT
-from corgi.client.app.children import Call, Children, report_of
-from corgi.client.app.errors import FinalError, StepError, WaitTimeoutError, leaves
-from corgi.client.app.journal_updates import JournalUpdates
-from corgi.client.app.value_types import ValueType
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import error_text
-from corgi.client.results.flow_requests import check_size, step_name
+from corgi.client.flows.journal import Journal
+from corgi.client.flows.replay.children import Call, Children, report_of
+from corgi.client.flows.replay.errors import FinalError, StepError, WaitTimeoutError, leaves
+from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.requests import check_size, step_name
 from corgi.client.results.ids import parse_id
 from corgi.client.results.job import JobFailed
-from corgi.client.results.journal import Journal
 from corgi.client.results.watch import JobWatch
+from corgi.client.value_types import ValueType
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 T = TypeVar("T")
