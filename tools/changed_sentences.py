@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 REFERENCE = "docs/reference/"
 GUIDES = "docs/guides/"
-NO_PROMISES = (f"{REFERENCE}performance.md", f"{REFERENCE}releases.md")  # measurements and history
+NO_PROMISES = (f"{REFERENCE}performance.md", f"{REFERENCE}releases.md")  # measurements, and older programs
 # A table of a guide is about failures if its heading or one of its column titles has such a word.
 FAILURE_WORD = re.compile(
     r"\b(fail\w*|errors?|faults?|outages?|refus\w+|events?|situation|symptom|finding|cause|remedy|result|happens"
