@@ -22,7 +22,6 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.settlements import BROKER_NAMES, Cause, Mode, Verdict
 
 S = TypeVar("S", bound=Struct)
@@ -41,22 +40,6 @@ _CAUSE_OF_ACTION = {action: cause for cause, action in _ACTIONS.items()}
 _CAUSE_OF_NAME = {name: cause for cause, name in BROKER_NAMES.items()}
 _VERDICT_OF_REASON = {reason: verdict for verdict, reason in _REASONS.items()}
 _RESERVED_PREFIXES = (*_CAUSE_OF_ACTION, *_CAUSE_OF_NAME)
-
-
-def encode_request(request: S, level: int, name_chars_max: int) -> S:
-    """Return a request in the form that every node of a cluster at this level understands."""
-    if level >= levels.SETTLEMENT_FIELDS:
-        return request
-    fields: Any = request
-    worker = fields.worker
-    if fields.cause == Cause.PURGE:
-        worker = f"{_ACTIONS[Cause.PURGE]}:{worker}"
-    elif worker.partition(":")[0] == _ACTIONS[Cause.PURGE]:  # the nodes escape the other names themselves
-        worker = _escaped(worker)
-    # A node of release 0.4.0, whose receipts name no history, would store a traceback as part of the error.
-    tracebacks = dict(fields.tracebacks) if fields.history else {}
-    dead = tuple([(offset, _with_traceback(reason, tracebacks.get(offset))) for offset, reason in fields.dead])
-    return replace(request, worker=worker[:name_chars_max], dead=dead, cause=None, tracebacks=(), mode=Mode.SESSION)
 
 
 def decode_request(request: S) -> S:
@@ -118,11 +101,6 @@ def _could_be_purge(request: Any) -> bool:
     """Return whether a request has only what a release sends for a purge. From 0.4.0 on, workers send ``resets``."""
     entries = request.again or request.results or request.reopened or request.dead or request.extended
     return not (entries or request.attempts_max or request.holder) and request.resets == -1
-
-
-def _with_traceback(reason: str, traceback: str | None) -> str:
-    reason = reason.replace(_BEFORE_TRACEBACK, " ")
-    return f"{reason}{_BEFORE_TRACEBACK}{traceback}" if traceback else reason
 
 
 def _old_name(cause: int, name: str) -> str:

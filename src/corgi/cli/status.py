@@ -52,7 +52,7 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
 
 def _lag(node: dict[str, Any]) -> str:
-    """Describe a node's lag. A release before 0.7.0 reports only slots."""
+    """Describe a node's lag."""
     if node["lag"] is None:
         return "-"
     if node["lag_bytes"]:

@@ -135,8 +135,7 @@ class Corgi(ConsumerApi, TransactionApi):
             The traces, oldest message first. The list is empty if nothing matches.
 
         Raises:
-            CorgiError: `unknown-topic`; `offset-out-of-range` if there is no message at `at`; `unsupported-version` if
-                the partition's leader runs a release before 0.3.0; `unknown-job`.
+            CorgiError: `unknown-topic`; `offset-out-of-range` if there is no message at `at`; `unknown-job`.
         """
         return await Traces(self._shell).find(
             topic, at=at, key=key, header=header, timer=timer, since=since, until=until,

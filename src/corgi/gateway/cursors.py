@@ -1,7 +1,7 @@
 """Cursors: a reader's position in every partition of a topic, as text for ``Last-Event-ID`` and URLs.
 
 The form is ``TOPIC_ID-OFFSET.OFFSET...-HISTORY``. The topic's id tells a topic from an earlier one with the same name.
-The history tells the cluster from others that use the same ids and offsets. Below feature level 5 it is omitted.
+The history tells the cluster from others that use the same ids and offsets. Cursors of release 0.4.0 lack it.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from corgi import Corgi, Fetched, TopicDescription
 from corgi._internal import history_of
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.gateway.cursors import format_cursor, parse_cursor
@@ -45,7 +44,6 @@ class TopicReader:
         self.topic_id = 0
         self.offsets: list[int] = []
         self._history = ""  # of the offsets
-        self._names_history = False
         self._mq = mq
         self._feeds = feeds
         self._topic = topic
@@ -62,7 +60,7 @@ class TopicReader:
 
     def cursor_at(self, offsets: Iterable[str]) -> str:
         """Return the cursor for these offsets, which are decimal text."""
-        return format_cursor(self.topic_id, offsets, self._history if self._names_history else "")
+        return format_cursor(self.topic_id, offsets, self._history)
 
     async def seek(self, start: str) -> None:
         """Move to "earliest", "latest", an RFC 3339 time or a cursor.
@@ -76,8 +74,7 @@ class TopicReader:
         if time is None and start not in ("earliest", "latest"):
             self.topic_id, self.offsets, history = parse_cursor(start)
         described = self._described = await self._mq.topics.describe(self._topic)
-        self._history, level = history_of(self._mq.topics)
-        self._names_history = level >= levels.HISTORY_CURSORS
+        self._history = history_of(self._mq.topics)
         if history not in ("", self._history):
             message = "the cursor is from another cluster, or from before this one was recovered"
             raise CorgiError("offset-out-of-range", message, hint=START_AGAIN)

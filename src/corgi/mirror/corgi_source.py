@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 
-from corgi.base import errors, handover, levels, mirrors
+from corgi.base import errors, handover, mirrors
 from corgi.base.batch import HEADER_BYTES, parse_header
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, Offset, TopicId
@@ -89,8 +89,6 @@ class CorgiSource:
         return settings.freeze, settings.freeze_for
 
     async def freeze(self, topic: SourceTopic, stage: str, successor: str) -> None:
-        if not await self.job_feed(0).has_level(levels.HANDOVERS):
-            raise levels.not_active("freezing a topic", levels.HANDOVERS)
         if self._info(topic).settings.is_following:
             raise CorgiError("topic-mirrored", "the source's topic is itself a copy")
         self.check_same([topic])

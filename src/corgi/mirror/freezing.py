@@ -20,7 +20,6 @@ from typing import NamedTuple
 from corgi.base import handover
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import plural
-from corgi.base.levels import HANDOVERS, not_active
 from corgi.mirror.pace import monotonic
 from corgi.mirror.source import Freezer, Place, Position, Source, SourceTopic
 from corgi.mirror.target import Target
@@ -31,7 +30,7 @@ CHECK_S = 0.05
 REPORT_S = 0.3  # a worker reports within a third of this that an acknowledged job is still running
 TOPICS_AT_ONCE = 16
 NAMES_MAX = 5
-REFUSALS = ("unsupported-version", "permission-denied", "topic-mirrored")  # which a retry does not cure
+REFUSALS = ("permission-denied", "topic-mirrored")  # which a retry does not cure
 ONLY_QUIET = "so it was only checked for quiet; keep clients off it"
 KAFKA = f"a Kafka source cannot be frozen, {ONLY_QUIET}"
 TO_BE_FROZEN = "the source is not frozen; keep corgi mirror run running, which freezes it as soon as it reaches it"
@@ -95,7 +94,7 @@ class Freezing:
         found.warnings.extend(await _unknown_spools(freezer, frozen))
         return found
 
-    async def confirm(self, *, is_recorded: bool) -> None:
+    async def confirm(self) -> None:
         """After the promotion, freeze again what may have been unfrozen, and record that. Raises CorgiError."""
         if self._source is None or self._source.freezer is None:
             return
@@ -103,7 +102,7 @@ class Freezing:
         errors = await _freeze_all(self._source.freezer, topics, handover.FROZEN, self._target.history)
         if errors:
             raise next(iter(errors.values()))
-        for topic in topics if is_recorded else ():
+        for topic in topics:
             await self._target.alter(topic.name, 0, {handover.HANDOVER: handover.COMPLETE})
         if topics:
             self._say(f"{STAYS_FROZEN}: {self._unfreeze}")
@@ -190,8 +189,6 @@ async def freeze_after_promotion(
     Raises CorgiError if the target cannot record it.
     """
     copies = [copy for copy in copies if handover.source_history(copy.config)]
-    if copies and not await target.has_level(HANDOVERS):
-        raise not_active("freezing the source of a promoted topic", HANDOVERS)
     for copy in copies:
         await target.alter(copy.name, 0, {handover.HANDOVER: handover.PENDING})
     names, warnings = {copy.name for copy in copies}, []

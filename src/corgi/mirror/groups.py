@@ -17,12 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
 from corgi.base.limits import KIB
 from corgi.base.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry, Results
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.plan import Selection, relation
-from corgi.mirror.results import lacking_text
 from corgi.mirror.source import Place, Source
 from corgi.mirror.target import Target, Write
 from corgi.wire.messages import TopicInfo
@@ -83,7 +81,7 @@ async def copy_offsets(
     wanted, unreadable = await read_offsets(source, names, stable=final)
     result.unreadable.update(unreadable)
     deleted = await _deleted(source, topics, present, wanted, unlisted, active.union(unreadable))
-    if deleted and await target.has_level(HANDOVERS):
+    if deleted:
         result.differing.update(one.group for cursors in deleted.values() for one in cursors)
         if (failure := await _delete(target, topics, present, deleted)) is not None:
             return result._replace(failure=failure)
@@ -100,8 +98,6 @@ async def copy_offsets(
     lacking = await await_results() if needs_results else ()
     results = once_copied if needs_results and not lacking else ""
     if lacking and not final:
-        if not await target.has_level(EARLY_PROGRESS):
-            return result._replace(failure=CorgiError("timeout", lacking_text(lacking, can_rewind=False)))
         results = "missing"
     withholds = final and bool(lacking)
     latest = await target.describe(partitions)

@@ -7,14 +7,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base import job_state, levels
+from corgi.base import job_state
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
 from corgi.base.job_state import Change, JobEntry
 from corgi.client.transport.requests import ask_for, ask_for_payload, error_in, retryable_error
 from corgi.client.transport.shell import Shell
 from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply, WriteJobState
-from corgi.wire.messages import Metadata, MetadataReply
 from corgi.wire.mirror_messages import WriteMirrorReply
 
 Numbered = tuple[TopicId, int]  # a topic id and a partition
@@ -36,17 +35,6 @@ class JobFeed:
         self._shell = shell
         self._group = group
         self._token = 0
-
-    async def check_level(self, what: str) -> None:
-        """Raise CorgiError "unsupported-version" if the cluster's feature level is too low for job state."""
-        if not await self.has_level(levels.STANDBY_JOBS):
-            raise levels.not_active(what, levels.STANDBY_JOBS)
-
-    async def has_level(self, level: levels.Level) -> bool:
-        """Return whether the cluster has activated a feature level."""
-        if self._shell.core.routing.level >= level:
-            return True
-        return (await ask_for(self._shell, Metadata(()), MetadataReply)).level >= level
 
     async def check_access(self, partitions: Sequence[Numbered]) -> None:
         """Raise CorgiError if the job state of these partitions cannot be read."""

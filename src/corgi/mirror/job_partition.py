@@ -30,7 +30,6 @@ class JobPartition:
     Attributes:
         groups: The consumer groups that have progress in the source.
         can_have_gaps: The source's topic has ``cleanup=settled``, or has had it.
-        can_record_gaps: The standby has the feature level for that.
         source_end: The source's end offset at the latest reading. It is -1 if the source has deleted the partition, or
             has not opened it yet.
         confirmed_end: The ``copied_end`` of the last write that said that all results are copied.
@@ -60,7 +59,6 @@ class JobPartition:
         self.group = target.groups[self.number]
         self.groups: set[str] = set()
         self.can_have_gaps = False
-        self.can_record_gaps = False
         self.source_end = 0
         self.copied_end = -1
         self.gap_at: float | None = None
@@ -105,14 +103,9 @@ class JobPartition:
         return self.source_end < 0
 
     @property
-    def records_gaps(self) -> bool:
-        """Whether the copy records its gaps, until it is told that all results are copied."""
-        return self.can_have_gaps and self.can_record_gaps
-
-    @property
     def needs_confirmation(self) -> bool:
         """Whether the copy has to be told that all results are copied, also without an item."""
-        return self.is_early or (self.records_gaps and self.confirmed_end < self.source_end)
+        return self.is_early or (self.can_have_gaps and self.confirmed_end < self.source_end)
 
     @property
     def needs_cut(self) -> bool:
@@ -184,7 +177,7 @@ class JobPartition:
     def note_due_copied(self, results: Results) -> None:
         if results == "copied":
             self.is_early = False
-            self.confirmed_end = self.copied_end if self.records_gaps else 0
+            self.confirmed_end = self.copied_end if self.can_have_gaps else 0
         self.ending.difference_update(map(timer_name, self.due))
         if self.doubtful:
             self.doubtful.difference_update(map(_subject, self.due))

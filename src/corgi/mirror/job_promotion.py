@@ -11,9 +11,9 @@ from corgi.base.ids import TopicId
 from corgi.base.job_state import Item, Reclaimed
 from corgi.base.mirrors import Results
 from corgi.mirror.group_labels import own_groups
-from corgi.mirror.job_access import Pair, check_levels, check_own_groups
+from corgi.mirror.job_access import Pair
 from corgi.mirror.job_feed import Numbered
-from corgi.mirror.jobs import REFUSALS, JobCopier, Selected
+from corgi.mirror.jobs import JobCopier, Selected
 from corgi.mirror.pace import Pace
 from corgi.mirror.plan import Selection
 from corgi.mirror.source import JobSource
@@ -53,12 +53,11 @@ class JobPromotion:
     async def watch(self) -> bool:
         """Begin to watch the source. Return False, with a problem, if the job state may not or cannot be copied."""
         try:
-            await check_levels(self._source, self._target)
             await self._check_target()
             for lane, partitions in self._lanes.items():
                 _ = [page async for page in self._feeds[lane].read(partitions, (), confirm=True)]
         except CorgiError as error:
-            if error.code not in REFUSALS:
+            if error.code != "permission-denied":
                 raise
             self._problems.append(f"{JOB_STATE} are not copied, which only --force accepts: {error.message}")
             return False
@@ -125,9 +124,6 @@ class JobPromotion:
                 by_group.setdefault(group, []).append((copy.topic, number))
         for group, partitions in by_group.items():
             await self._target.job_feed(group).check_access(partitions)
-        for _, copy in self._topics:
-            numbered = [(copy, number) for number in range(len(copy.groups))]
-            await check_own_groups(self._target, numbered, Selection.of(copy.config))
 
     def _counts(self, topic: TopicId, item: Item) -> bool:
         group = job_state.group_of(item)

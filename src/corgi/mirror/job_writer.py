@@ -70,7 +70,7 @@ class JobWriter:
         age_ms = -1
         if completes and one.due_at is not None and not one.is_postponed:
             age_ms = round((monotonic() - one.due_at) * 1000)
-        checked_end = one.copied_end if one.records_gaps else -1
+        checked_end = one.copied_end if one.can_have_gaps else -1
         return JobEntry(*one.place, one.round, self._id, tuple(items), age_ms, 0, results, checked_end)
 
     def _written(self, one: JobPartition, error: CorgiError | None) -> None:

@@ -30,12 +30,10 @@ from corgi.base.job_state import (
     CopiedTimer,
     GroupControls,
     Item,
-    Retries,
 )
-from corgi.base.levels import EARLY_PROGRESS
 from corgi.base.mirrors import Results
 from corgi.mirror.cuts import Cut, CutMessages, CutRequests
-from corgi.mirror.job_access import Pair, check_levels, check_own_groups, denied_topics, has_copied_jobs
+from corgi.mirror.job_access import Pair, denied_topics, has_copied_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page
 from corgi.mirror.job_partition import JobPartition, deletion_of
 from corgi.mirror.job_writer import JobWriter, grouped, together
@@ -49,8 +47,7 @@ REPORT_S = 2.0  # between the entries for a partition without changes
 TAKEOVER_S = 6.0  # after which the job state of another mirror counts as abandoned
 PROMOTION_S = 60.0  # the same in a frozen topic, where a promotion may be reading it
 RETRY_S = 1.0  # after a failure
-REFUSED_S = 5.0  # after one of the REFUSALS
-REFUSALS = ("unsupported-version", "permission-denied")
+REFUSED_S = 5.0  # after a denial
 KEEP_JOBS = "set its min_compaction_lag_ms above the mirror's lag"
 EVERYTHING = (object,)  # all kinds of items
 META_LANE = 0  # has the list of topics
@@ -122,7 +119,7 @@ class JobCopier:
                 self.refused = bool(self._denied)
                 self._copies_nothing = False
                 if cut is not None:
-                    await self._warn_of(cut)
+                    self._warn_of(cut)
             except CorgiError as error:
                 await self._fail(error, selected().following)
             waiting = self._relisted or any(one.new for one in self._partitions.values())
@@ -217,7 +214,7 @@ class JobCopier:
         current = {place for place, info in found.items() if 0 <= info.jobs_behind_ms < waited_s * 1000}
         missing = [one.name for one in self._partitions.values() if one.lacks_timers and one.place not in current]
         if not missing or waited_s >= TAKEOVER_S + pace.stall_s:
-            self._requests.answer(await self._lacking_for_offsets(Cut([*missing, *topics.uncopied])) or None)
+            self._requests.answer([*missing, *topics.uncopied] or None)
 
     async def _relist_changed_topics(self) -> bool:
         """Return True if the cut has to be read again, because the source may have new topics."""
@@ -238,7 +235,6 @@ class JobCopier:
                     one = JobPartition(source, (self._source.topic_id(source), number), leader.lane, target)
                 one.target = target
                 one.can_have_gaps |= self._source.deletes_settled(source.name)
-                one.can_record_gaps = self._target.level >= EARLY_PROGRESS
                 self._partitions[one.place] = one
 
     # -- problems -----------------------------------------------------------------------------------------------------
@@ -246,15 +242,15 @@ class JobCopier:
     async def _fail(self, error: CorgiError, topics: Sequence[Pair]) -> None:
         """Report the failure of a cycle, and pause."""
         self._warn(f"the job state is not copied: {error.message}")
-        if error.code in REFUSALS:
+        is_denied = error.code == "permission-denied"
+        if is_denied:
             self.refused = True
-            self._copies_nothing = error.code == "unsupported-version" or await self._has_never_copied(topics)
-        if error.code == "permission-denied":
+            self._copies_nothing = await self._has_never_copied(topics)
             self._denied = {}
             self._access_check_at = monotonic()
         self._requests.begin_cut()
         self._requests.answer(None if self._copies_nothing else error)
-        await asyncio.sleep(REFUSED_S if error.code in REFUSALS else RETRY_S)
+        await asyncio.sleep(REFUSED_S if is_denied else RETRY_S)
 
     async def _has_never_copied(self, topics: Sequence[Pair]) -> bool:
         try:
@@ -279,11 +275,11 @@ class JobCopier:
         allowed = [pair for pair in topics.following if pair[0].name not in self._denied]
         return Selected(allowed, [*topics.uncopied, *self._denied], topics.frozen)
 
-    async def _warn_of(self, cut: Cut) -> None:
+    def _warn_of(self, cut: Cut) -> None:
         if cut.gaps:
             self._warn(f"the source deletes jobs of {cut.gaps[0]} faster than they are copied; {KEEP_JOBS}")
         if cut.missing:
-            self._warn(lacking_text(cut.missing, can_rewind=await self._target.has_level(EARLY_PROGRESS)))
+            self._warn(lacking_text(cut.missing))
 
     # -- taking over --------------------------------------------------------------------------------------------------
 
@@ -292,13 +288,11 @@ class JobCopier:
         wanted = [one for one in self._partitions.values() if one.round is None]
         if not any(now >= one.retry_at for one in wanted):  # all together, so that there is a cycle that has read all
             return
-        await check_levels(self._source, self._target)
         if not self._feeds:  # a takeover holds the log start back, so first check that both clusters can be read
             for lane, some in grouped(lambda one: one.lane, wanted).items():
                 await self._source.job_feed(lane).check_access([one.source for one in some])
             for group, some in grouped(lambda one: one.group, wanted).items():
                 await self._target.job_feed(group).check_access([one.place for one in some])
-        await check_own_groups(self._target, [(one.target, one.number) for one in wanted], self._selection)
         found = await self._target.describe((one.target, one.number) for one in wanted)
         for one in wanted:
             info = found.get(one.place)  # None until a new partition is open
@@ -420,7 +414,7 @@ class JobCopier:
             return None
         else:
             await self._write_complete(writing)
-        self._requests.answer(await self._lacking_for_offsets(cut))
+        self._requests.answer(cut.lacking)
         return cut
 
     def _unread(self) -> list[str]:
@@ -435,13 +429,10 @@ class JobCopier:
         doubted = [one for one in reached if one.doubtful]
         if not doubted:
             return
-        if await self._target.has_level(EARLY_PROGRESS):
-            await self._writer.write_stand_ins([one for one in doubted if one.has_doubtful_names])
-            for one in doubted:
-                if cut.lacking or one.topic.name in self._taken_back:
-                    one.drop_doubtful()
-        elif await self._lacking_for_offsets(cut):  # they wait, like all progress
-            return
+        await self._writer.write_stand_ins([one for one in doubted if one.has_doubtful_names])
+        for one in doubted:
+            if cut.lacking or one.topic.name in self._taken_back:
+                one.drop_doubtful()
         await self._write_successors(reached)
 
     async def _write_successors(self, partitions: list[JobPartition]) -> None:
@@ -452,12 +443,6 @@ class JobCopier:
         await self._writer.write_successors(
             [one for one in partitions if not (one.topic.name in waiting and one.may_move_schedule)]
         )
-
-    async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
-        """Leave out what never held back the offsets of a standby that cannot take them back."""
-        if not cut.lacking or await self._target.has_level(EARLY_PROGRESS):
-            return cut.lacking
-        return [name for name in cut.missing if name not in self._denied]
 
     async def _write_complete(self, writing: list[JobPartition]) -> None:
         self._incomplete_since = inf
@@ -470,18 +455,9 @@ class JobCopier:
                 one.clear_doubts()
 
     async def _write_early(self, writing: list[JobPartition], cut: Cut) -> None:
-        can_rewind = await self._target.has_level(EARLY_PROGRESS)
         for one in writing:
-            one.keep_only(self._kinds_allowed_early(one, cut, can_rewind=can_rewind))
+            one.keep_only(() if one in cut.behind else EVERYTHING)
         await self._write_due(writing, "missing")
-
-    def _kinds_allowed_early(self, one: JobPartition, cut: Cut, *, can_rewind: bool) -> tuple[type, ...]:
-        """Return the kinds of items that a partition may get although a cut is incomplete."""
-        if one in cut.behind:
-            return ()
-        if not can_rewind:  # gaps alone could hold back a busy standby without end
-            return (Retries, GroupControls) if cut.missing else EVERYTHING
-        return EVERYTHING
 
     async def _write_due(self, partitions: list[JobPartition], results: Results) -> None:
         partitions = [one for one in partitions if one.round is not None]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from corgi.mirror.plan import plan_topic, relation
-from corgi.mirror.results import awaits_stopped, carries_jobs, hidden_topics
+from corgi.mirror.results import carries_jobs, hidden_topics
 from corgi.mirror.source import Position, Source, SourceTopic
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
@@ -50,7 +50,7 @@ class Matcher:
         """Match this source's ``copies``. ``promoted`` also names those of other sources. Raises CorgiError."""
         topics = await source.topics()
         present = await self._target.topics()
-        hidden = await hidden_topics(source, topics, present, self._is_selected, self._target.level)
+        hidden = await hidden_topics(source, topics, present, self._is_selected)
         matching = Matching({name: len(topic.leaders) for name, topic in topics.items()})
         matching.uncopied += filter(self._is_wanted, hidden)
         for copy in copies:
@@ -67,8 +67,7 @@ class Matcher:
     def _match_copy(self, matching: Matching, topic: SourceTopic, copy: TopicInfo) -> None:
         if reason := relation(topic, copy)[1]:
             self._problems.append(f"{copy.name}: {reason}")
-            if awaits_stopped(copy.name, copy.config, self._target.level):
-                matching.uncopied.append(copy.name)
+            matching.uncopied.append(copy.name)
             return
         in_source = len(topic.leaders)
         here = len(copy.groups)

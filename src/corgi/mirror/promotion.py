@@ -31,9 +31,7 @@ from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_duration
 from corgi.base.ids import Offset
-from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
-from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.denied_settings import Changes, removal_of, without_denied, write_permitted
 from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
 from corgi.mirror.final_messages import FinalMessages, place_name
@@ -58,12 +56,9 @@ PARTIAL_TRANSACTIONS = (
 )
 STAYS_OPEN = "the source is running, and stays open; unless this is a drill, run: corgi mirror promote --freeze"
 DENIALS = ("permission-denied", "invalid-argument")  # after which a topic is certainly not promoted
-NEVER_FROZEN = (
-    f"the source is not frozen, and below feature level {HANDOVERS} no mirror freezes it; keep clients off it"
-)
 STALE_USERS = "the latest changes of the source's users were not copied; repeat them here"
 UNCONFIRMED = (
-    "run a mirror of release 0.6.0 or later, and repair or exclude any topic in trouble; "
+    "run a mirror, and repair or exclude any topic in trouble; "
     "if the jobs of a topic publish nothing to the other topics, name it with --keep-progress"
 )
 UNREAD = (
@@ -244,14 +239,13 @@ class _Promoter:
         result = self._result
         copies = await self.messages.copies()
         present = await self._target.topics()
-        is_recorded = self._freezing is not None and await self._target.has_level(HANDOVERS)
         early = early_topics(copies)
         left = [present[name] for name in sorted(self._matching.left) if name in present]
         about_others = await others_warning(self._target, left) if result.problems else []
         await self._note_parts()
         for info in in_opening_order(self._topics, copies):
             changes = self._last_changes(present.get(info.name, info))
-            if is_recorded and handover.source_history(info.config):
+            if self._freezing is not None and handover.source_history(info.config):
                 changes[handover.HANDOVER] = handover.PENDING
             is_kept = self._keeps_progress(info.name)
             if info.name in early and is_kept:
@@ -259,7 +253,7 @@ class _Promoter:
             await self._open(info.name, changes)
             if info.name in early.keys() - self._confirmed_before:
                 result.warnings.append(early_warning(info.name, early[info.name], is_kept=is_kept))
-        await self._complete(is_recorded=is_recorded)
+        await self._complete()
         result.warnings += about_others
         promoted_at = await self._target.promoted_ends(self._topics)  # a mirror may have written since ``copies``
         copies = {place: replace(copy, end=Offset(promoted_at.get(place, copy.end))) for place, copy in copies.items()}
@@ -394,7 +388,7 @@ class _Promoter:
         3. The source is lost. The standby has neither the jobs nor their results.
         """
         is_partial = not self._force and self._matching.left
-        if not is_partial or self._result.problems or source.jobs is None or self._target.level < EARLY_PROGRESS:
+        if not is_partial or self._result.problems or source.jobs is None:
             return ""
         names = {info.name for info in self._topics if not self._is_independent(info.name)}
         cleaned = {info.name for info in self._topics if info.settings.settling_groups}
@@ -446,19 +440,19 @@ class _Promoter:
             await jobs.check_quiet()
         return grown
 
-    async def _complete(self, *, is_recorded: bool) -> None:
+    async def _complete(self) -> None:
         """Record the handover of the frozen topics as complete, and say what becomes of the others."""
         if self._freezing is None:
             return
         result, frozen = self._result, self._freezing.frozen
         result.frozen += sorted(frozen)
         try:
-            await self._freezing.confirm(is_recorded=is_recorded)
+            await self._freezing.confirm()
         except CorgiError as error:
             result.warnings.append(f"the freeze could not be confirmed after the promotion: {error.message}")
         left = {info.name for info in self._topics if handover.source_history(info.config)} - frozen
         if left - self._freezing.refused:
-            result.warnings.append(TO_BE_FROZEN if is_recorded else NEVER_FROZEN)
+            result.warnings.append(TO_BE_FROZEN)
 
     async def check_retention(self) -> str:
         """Report the consumer groups that would lose unread messages. Return the remedy, or "" if there are none."""
@@ -536,8 +530,7 @@ class _Promoter:
         await source.topics()  # a Corgi source reads the settings with these
         found, present = await source.settings(sorted(names), self._target.replicas), await self._target.topics()
         for name in sorted(names):
-            complete = found.get(name, Settings({}, refusal=DELETED))
-            settings = without_deferred(complete, self._target.level)
+            settings = complete = found.get(name, Settings({}, refusal=DELETED))
             config = present[name].config if name in present else {}
             changes, problem, warning = final_settings(name, config, settings)
             try:

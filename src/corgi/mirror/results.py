@@ -18,7 +18,6 @@ import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
 from math import inf
 
-from corgi.base.levels import EARLY_PROGRESS
 from corgi.base.part_names import holds_letters
 from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.denied_topics import read_apart_if_denied
@@ -53,7 +52,7 @@ async def await_results(
     stalls = stalls or Stalls()
     topics = {name: one for name, one in (await source.topics()).items() if selected(name)}
     present = await target.topics()
-    hidden = await hidden_topics(source, topics, present, selected, target.level)
+    hidden = await hidden_topics(source, topics, present, selected)
     names = await _copyable_topics(source, target, topics, present)
     positions = [Position(topics[name], p, 0) for name in names for p in range(len(topics[name].leaders))]
     stalled = [at.place for at in positions if not _has_leader(at)]
@@ -81,38 +80,25 @@ async def hidden_topics(
     listed: Container[str],
     present: Mapping[str, TopicInfo],
     selected: Callable[[str], bool],
-    level: int,
 ) -> list[str]:
     """Return the selected copies that the source no longer lists, unless it confirms their deletion.
 
     Such a topic can still receive results, for example after the mirror has lost its Describe permission.
-    ``level`` is the target's feature level. Raises CorgiError.
+    Raises CorgiError.
     """
     unlisted = [
         copy
         for name, copy in sorted(present.items())
         if name not in listed and selected(name) and copy.settings.is_following
     ]
-    awaited = [copy for copy in unlisted if awaits_stopped(copy.name, copy.config, level)]
-    return await source.hidden(awaited) if awaited else []
+    return await source.hidden(unlisted) if unlisted else []
 
 
-def lacking_text(lacking: Sequence[str], *, can_rewind: bool) -> str:
+def lacking_text(lacking: Sequence[str]) -> str:
     """Return the warning about a topic or partition whose copy is incomplete."""
-    if can_rewind:
-        effect = "a forced promotion takes back the progress of all topics since then"
-    else:
-        effect = f"below feature level {EARLY_PROGRESS}, the progress of all topics waits for it"
+    effect = "a forced promotion takes back the progress of all topics since then"
     problem = f"{lacking[0]} is not copied completely, and may have results of other topics"
     return f"{problem}: {effect}; repair or exclude it"
-
-
-def awaits_stopped(name: str, config: Mapping[str, str], level: int) -> bool:
-    """Return whether a stopped topic counts as lacking results in a target with this feature level.
-
-    Below EARLY_PROGRESS that would hold back the other topics, which earlier releases promised to continue.
-    """
-    return level >= EARLY_PROGRESS or carries_jobs(name, config)
 
 
 def carries_jobs(name: str, config: Mapping[str, str]) -> bool:

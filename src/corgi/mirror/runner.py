@@ -14,11 +14,9 @@ from math import inf
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.levels import EARLY_PROGRESS, MIRRORS
 from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
-from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.denied_bookkeepers import copy_permitted, denial_note, tracks_letters
 from corgi.mirror.denied_settings import Changes, without_denied, write_permitted
 from corgi.mirror.freezing import REFUSALS, complete_handovers
@@ -29,7 +27,7 @@ from corgi.mirror.omitted_parts import unselected_parts
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, TopicPlan, companions, plan_topic
-from corgi.mirror.results import await_results, awaits_stopped, hidden_topics, lacking_text
+from corgi.mirror.results import await_results, hidden_topics, lacking_text
 from corgi.mirror.source import Settings, Source, SourceTopic
 from corgi.mirror.stalls import Stalls
 from corgi.mirror.target import Target
@@ -168,7 +166,7 @@ class Mirror:
         return late
 
     def _settings_of_copy(self, topic: SourceTopic, copy: TopicInfo | None) -> Settings:
-        settings = without_deferred(self._settings[topic.name, topic.id], self._target.level)
+        settings = self._settings[topic.name, topic.id]
         if copy is not None:
             settings = without_denied(settings, self._denied.get(topic.name, {}), copy.config)
         if self._lacks_bookkeeper(topic.name, copy):
@@ -242,9 +240,7 @@ class Mirror:
             plans = await self.plan()
         self._warn_of_dropped(plans)
         self._warn_of_omitted_parts(plans)
-        hidden = await hidden_topics(
-            self._source, self._listed, self._present, self._selection.has_topic, self._target.level
-        )
+        hidden = await hidden_topics(self._source, self._listed, self._present, self._selection.has_topic)
         before, self._partitions = self._partitions, {}
         following = []
         for plan in plans:
@@ -290,10 +286,8 @@ class Mirror:
             name = plan.source.name
             if name in following:
                 is_uncopied = bool(plan.more_partitions)
-            elif plan.action in ("follow", "stop"):
-                is_uncopied = awaits_stopped(name, plan.settings.values, self._target.level)
             else:
-                is_uncopied = plan.action == "create"
+                is_uncopied = plan.action in ("follow", "stop", "create")
             if not is_uncopied:
                 names.discard(name)
         return sorted(names)
@@ -375,8 +369,6 @@ class Mirror:
         try:
             denied = await write_permitted(plan.changes, partial(self._write, plan))
         except CorgiError as error:
-            if not self._started and error.code == "unsupported-version" and self._target.level < MIRRORS:
-                raise
             failure = f"cannot be {'created' if plan.action == 'create' else 'updated'}: {error.message}"
             self._failures[name] = f"it {failure}"
             self._warn(f"{name} {failure}")
@@ -459,8 +451,8 @@ class Mirror:
             warn=self._warn,
         )
         lacking += uncopied
-        if lacking and await self._target.has_level(EARLY_PROGRESS):
-            self._warn(lacking_text(lacking, can_rewind=True))
+        if lacking:
+            self._warn(lacking_text(lacking))
         return lacking
 
     async def _follow_jobs(self) -> None:

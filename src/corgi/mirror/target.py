@@ -14,7 +14,6 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
 from corgi.base.job_state import JobEntry
-from corgi.base.levels import HANDOVERS, Level, not_active
 from corgi.base.limits import KIB, MIB
 from corgi.base.mirrors import MirrorEntry
 from corgi.client.admin.mirrors import describe_handovers, describe_partitions
@@ -47,12 +46,10 @@ class Target:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self.replicas = 1  # as of the last call to ``topics``
-        self.level = 0  # the feature level, likewise
 
     async def topics(self) -> dict[str, TopicInfo]:
         reply = await ask_for(self._shell, Metadata(None, confirm=True), MetadataReply)
         self.replicas = len(reply.groups[0].replicas)
-        self.level = reply.level
         return {info.name: info for info in reply.topics if not info.error}
 
     @property
@@ -60,13 +57,8 @@ class Target:
         """The name of this cluster's history, once a request has succeeded."""
         return self._shell.core.routing.history
 
-    async def has_level(self, level: Level) -> bool:
-        return await self.job_feed(0).has_level(level)
-
     async def delete_copy(self, copy: TopicInfo) -> None:
         """Delete a topic, unless it has been promoted or replaced since it was listed."""
-        if not await self.has_level(HANDOVERS):  # earlier releases ignore the condition
-            raise not_active("following the deletion of a topic", HANDOVERS)
         await ask_for(self._shell, DeleteTopic(copy.name, copy=copy.topic), TopicReply)
 
     async def promoted_ends(self, topics: Sequence[TopicInfo]) -> dict[tuple[str, int], int]:

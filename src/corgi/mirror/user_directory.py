@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.directory import UserCopy
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
@@ -26,8 +25,6 @@ class UserDirectory:
         """Return the users. Unless ``fresh`` is set, an unchanged version returns the previous object."""
         routing = self._shell.core.routing
         await ask_for(self._shell, Metadata((), confirm=True), MetadataReply)
-        if routing.level < levels.COPIED_USERS:
-            raise levels.not_active("copying users", levels.COPIED_USERS)
         history = routing.history
         last = None if fresh or history != self.history else self._last
         reply = await ask_for(self._shell, ReadUsers(-1 if last is None else last.version), ReadUsersReply)
@@ -35,11 +32,6 @@ class UserDirectory:
         self._last = last if last is not None and last.version == reply.version else reply
         self.history = history
         return self._last
-
-    @property
-    def keeps_old_passwords(self) -> bool:
-        """Whether the cluster's level allows them, as of the last ``read``."""
-        return self._shell.core.routing.level >= levels.OLD_PASSWORDS
 
     async def caller(self) -> str:
         """Return the user that the client is logged in as."""

@@ -14,8 +14,6 @@ from math import inf
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
-from msgspec.structs import replace
-
 from corgi.base import directory as limits
 from corgi.base import handover
 from corgi.base.directory import Followed, Origin, Removal, RuleRecord, UserCopy, UserRecord
@@ -78,7 +76,7 @@ async def await_users(source: Source, target: Target, patience_s: float) -> bool
             if not plan_users(source.history, wanted, present, await ours.caller()).steps:
                 return True
         except CorgiError as error:
-            return error.code in ("permission-denied", "unsupported-version")
+            return error.code == "permission-denied"
         if monotonic() >= deadline:
             return False
         await asyncio.sleep(CHECK_S)
@@ -87,7 +85,7 @@ async def await_users(source: Source, target: Target, patience_s: float) -> bool
 class UserCopier:
     """Copies users from one directory to another. ``warn`` receives each omission once.
 
-    ``has_handed_over`` receives the source's history before a change. Below feature level 6, only it fences the users.
+    ``has_handed_over`` receives the source's history before a change. If it returns True, nothing is copied.
     """
 
     def __init__(
@@ -112,8 +110,7 @@ class UserCopier:
             return
         if wanted == present:  # the source is this cluster
             return
-        copied = wanted if self._target.keeps_old_passwords else _without_old_passwords(wanted)
-        plan = plan_users(self._source.history, copied, present, await self._target.caller())
+        plan = plan_users(self._source.history, wanted, present, await self._target.caller())
         if plan.steps and self._has_handed_over is not None and await self._has_handed_over(self._source.history):
             return
         for text in plan.omissions:
@@ -186,10 +183,6 @@ def _differs(wanted: UserRecord, present: UserRecord) -> bool:
         return True
     settings = attrgetter("credentials", "old_credentials", "admin", "connections", "bytes_per_s")
     return bool(settings(wanted) != settings(present))
-
-
-def _without_old_passwords(directory: ReadUsersReply) -> ReadUsersReply:
-    return replace(directory, users=tuple([replace(user, old_credentials=()) for user in directory.users]))
 
 
 def _additions(origin: Origin, users: Sequence[UserRecord], denials: Sequence[RuleRecord]) -> Iterator[UserCopy]:

@@ -266,7 +266,6 @@ class TopicInfo(WireMessage, frozen=True, array_like=True, gc=False):
     """``groups[p]`` is the Paxos group of partition p. ``error`` is set if a requested topic is missing.
 
     ``family`` has the anchor, the number of Paxos groups and the first of them. Colocated topics have the same one.
-    Releases before 0.7.0 send none.
     """
 
     name: str
@@ -391,8 +390,7 @@ class ListOffsets(WireRequest, frozen=True, array_like=True, gc=False):
 class ListOffsetsReply(WireMessage, frozen=True, array_like=True, gc=False):
     """For each partition: error number, offset and timestamp in ms (-1 unless the lookup was by time).
 
-    A lookup by time returns the first record that is not older, or else the end offset and -1. Nodes before release
-    0.4.0 return the start of a batch, within which the client searches.
+    A lookup by time returns the first record that is not older, or else the end offset and -1.
     """
 
     TYPE: ClassVar[int] = 139

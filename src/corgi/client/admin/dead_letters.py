@@ -25,7 +25,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corgi.base import dead_letters as letters
-from corgi.base import levels, part_names
+from corgi.base import part_names
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import expiry_of
@@ -261,8 +261,7 @@ class DeadLetters:
         if is_redriven and not is_only_group:  # its letters do not name the consumer group that failed
             text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
             raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
-        continues = self._group in settings.settling_groups and self._shell.core.routing.level >= levels.CONTINUED_JOBS
-        if is_only_group or continues:
+        if is_only_group or self._group in settings.settling_groups:
             try:
                 return await self._copy(select, is_retry=True, trust=False)
             except CorgiError as error:

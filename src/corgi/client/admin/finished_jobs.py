@@ -1,7 +1,6 @@
 """The finished jobs of a consumer group, for ``mq.jobs.finished``.
 
-The nodes find the candidates, their traces say how they have ended, and the results topic has their results. Nodes
-before release 0.9.0 return every message as a candidate, which takes more pages and lists the same jobs.
+The nodes find the candidates, their traces say how they have ended, and the results topic has their results.
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ def _ending_of(events: Sequence[EventInfo], *, has_results: bool) -> EventInfo |
         elif ending is None and event.kind in _ENDINGS:
             ending = event
         elif event.kind in ("failed", "dead"):
-            is_last_attempt = event.noted or ending is not None  # nodes before release 0.9.0 omit `noted`
+            is_last_attempt = event.noted or ending is not None
             failure = event if is_last_attempt else None
     if ending is None or ending.kind != "done" or has_results:
         return ending

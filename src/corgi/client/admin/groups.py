@@ -336,9 +336,6 @@ class Groups:
         Args:
             idle_for: The minimum idle time, such as "30d".
             timeout: How long to wait for the cluster.
-
-        Raises:
-            CorgiError: "unsupported-version" below feature level 9.
         """
         timeout_s = seconds(timeout, "timeout")
         message = ListIdleGroups(_idle_ms(idle_for, "idle_for"), int(timeout_s * 1000))
@@ -351,7 +348,7 @@ class Groups:
 
         Args:
             name: The consumer group.
-            if_idle_for: Raise "group-not-empty" unless the group has been `idle` for so long. Needs feature level 9.
+            if_idle_for: Raise "group-not-empty" unless the group has been `idle` for so long.
             timeout: How long to wait for the cluster.
 
         Raises:
@@ -408,8 +405,7 @@ class Groups:
             timeout: How long to wait for the cluster.
 
         Raises:
-            CorgiError: "invalid-argument", "unknown-topic", "topic-mirrored", or "unsupported-version" below feature
-                level 7.
+            CorgiError: "invalid-argument", "unknown-topic" or "topic-mirrored".
         """
         await self._store_filter(name, topic, filter_of(filter).text, timeout)
 
@@ -423,7 +419,7 @@ class Groups:
             timeout: How long to wait for the cluster.
 
         Raises:
-            CorgiError: "unknown-topic", "topic-mirrored", or "unsupported-version" below feature level 7.
+            CorgiError: "unknown-topic" or "topic-mirrored".
         """
         await self._store_filter(name, topic, None, timeout)
 

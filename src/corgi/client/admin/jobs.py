@@ -70,7 +70,7 @@ class Job(msgspec.Struct, frozen=True):
         running_ms: How long it has run. None unless it is running, and for a timed lease from an earlier leader.
         cancelled: It was cancelled or purged, and is still running.
         error: The error of its last failed attempt, or "" if it has none or the history no longer has it.
-        traceback: The traceback of that attempt, or "". It is stored from feature level 6 on.
+        traceback: The traceback of that attempt, or "".
         postponed: Its handler has postponed it, and it has not failed since.
         held_by: The name of the open transaction that it waits for, or "". If the caller may not see that name, it is
             "producer" and the producer's ID.
@@ -240,8 +240,7 @@ class Jobs:
 
         Raises:
             CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published,
-                "invalid-argument" if other consumer groups would lose a delayed job too, or "unsupported-version"
-                below feature level 5.
+                or "invalid-argument" if other consumer groups would lose a delayed job too.
         """
         if topic is not None:
             results = await _unless_over(partial(self._steer_task, topic, group, id, partial(self.cancel, group=group)))
@@ -285,7 +284,6 @@ class Jobs:
 
         Raises:
             CorgiError: "invalid-argument" if other consumer groups would lose delayed tasks too.
-                "unsupported-version" from a node before release 0.7.0, or below feature level 6.
         """
         check_task(task_name, "task_name")
         route, group = await self._route(topic), group_name(group)
@@ -551,7 +549,7 @@ async def retries_of(jobs: Jobs, topic: str, group: str, task_id: str, since: da
     """Return the unfinished jobs of a task, also if it is being retried. Raises "unsettled" if that is too fast.
 
     A retry is published before its predecessor ends. So a task has ended once a search finds only jobs that were
-    finished before it began. The task's ID is the only link, because workers of release 0.5.0 set no `RETRY_OF`.
+    finished before it began. The task's ID is the only link, because retries stored by release 0.5.0 lack `RETRY_OF`.
     """
     finished: set[str] = set()
     for _ in range(CHASES_MAX):

@@ -11,9 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base import dead_letters as letters
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.filters import filters_in
 from corgi.base.ids import Offset
 from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of, retry_check
 from corgi.base.records import Header, RecordFields, encode_batch
@@ -37,11 +36,9 @@ class LetterCopies:
         self._shell = shell
         self._topic = topic
         self._group = group
-        self._filter = filters_in(topic.config).get(group) if is_retry else None
-        self._is_active = shell.core.routing.level >= levels.CONTINUED_JOBS
         self._is_retry = is_retry
         others = [other for other in topic.settings.settling_groups if other != group]
-        self.settled_for = tuple(others) if is_retry and self._is_active else None  # they have had the originals
+        self.settled_for = tuple(others) if is_retry else None  # they have had the originals
 
     def token_of(self, message: Message[bytes]) -> bytes | None:
         """Return the token of the job that a copy of this message continues, if any."""
@@ -62,14 +59,12 @@ class LetterCopies:
         if token := self.token_of(original):
             headers.append((job_results.TOKEN, token))
         is_same_job = token or (self._is_retry and self._group == self._topic.settings.results_group)
-        if is_same_job and self._is_active:
+        if is_same_job:
             first_offset = original.header(job_results.FIRST_OFFSET) or letter.header(letters.OFFSET)
             headers.append((job_results.FIRST_OFFSET, first_offset))
-        if self._is_retry and self._is_active:
+        if self._is_retry:
             timestamp = None if self._topic.settings.uses_append_time else now_ms
             headers += [(RETRY_FOR, self._group.encode()), retry_check(self._topic.name, original.value, timestamp)]
-        elif self._filter is not None and not self._filter.matches(headers):
-            return None
         return headers
 
     def partition_of(self, letter: Message[bytes]) -> int | None:
@@ -90,7 +85,7 @@ class LetterCopies:
     async def record(self, headers: Sequence[Header], partition: int, offset: int) -> None:
         """Record where a stored copy continues its job, if it does."""
         token = job_results.token_of(headers)
-        if token is None or not self._is_active:
+        if token is None:
             return
         request = ContinueJob(self._topic.topic, partition, Offset(offset), token)
         try:

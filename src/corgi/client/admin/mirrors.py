@@ -24,7 +24,7 @@ STALLED_S = 15.0  # a running mirror reports on every partition several times in
 JOBS_REPORT_S = 3.0  # and on its job state at least once in this one
 EARLY_S = STALLED_S  # progress can be early for a moment without any trouble, for example with two mirrors
 _UNKNOWN = "it is unknown whether its consumer groups, its settings and the other selected topics are copied"
-_NO_REPORT = f"{_UNKNOWN}; that needs feature level 5 and a running mirror of release 0.5 or later"
+_NO_REPORT = f"{_UNKNOWN}; no running mirror has reported that"
 _NO_JOBS = "its job state has not been copied yet; see the mirror's output"
 _NO_BOOKKEEPER = (
     "which of its dead letters are resolved is not copied, because the mirror's user lacks a permission; "
@@ -119,7 +119,7 @@ async def unfreeze(shell: Shell, name: str) -> None:
 
 
 async def describe_handovers(shell: Shell, topics: Iterable[TopicInfo]) -> dict[tuple[TopicId, int], HandoverInfo]:
-    """Return the open partitions of these topics. Nodes of releases before 0.6.0 return none."""
+    """Return the open partitions of these topics."""
     partitions = [(info, p) for info in topics for p in range(len(info.groups))]
     replies = await _describe(shell, partitions, DescribeMirror((), handovers=True))
     return {(one.topic, one.partition): one for reply in replies for one in reply.handovers}

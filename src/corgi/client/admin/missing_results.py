@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager, suppress
 
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import TASK_NAME
-from corgi.base.part_names import default_ended_topic
 from corgi.client.admin.job_search import EVER
 from corgi.client.admin.unknown_groups import current_report
 from corgi.client.core.routing import TopicRoute
@@ -47,15 +46,7 @@ async def ending_tasks(
 
 async def _problem_of(shell: Shell, route: TopicRoute, group: str) -> str:
     request = CheckNotices(route.topic, group)
-    try:
-        reply = await ask_for(shell, request, CheckNoticesReply, group=int(route.groups[0]))
-    except CorgiError as error:
-        if error.code != "unsupported-version":
-            raise
-        if route.info.config.get("ended_topic"):
-            return ""
-        remedy = f"run: corgi topic alter {route.name} --config ended_topic={default_ended_topic(route.name)}"
-        return f"{route.name} has no end notices; for later tasks, {remedy}"
+    reply = await ask_for(shell, request, CheckNoticesReply, group=int(route.groups[0]))
     if reply.ask_group >= 0:
         reply = await ask_for(shell, request, CheckNoticesReply, group=reply.ask_group)
     return reply.problem

@@ -54,7 +54,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
         leads: The number of those that it leads.
         coming: The number of groups moving to it.
         going: The number of groups moving away from it.
-        peer_address: The address at which other nodes reach it. Nodes before 0.8.0 report ``address`` here.
+        peer_address: The address at which other nodes reach it.
     """
 
     node: int
@@ -106,7 +106,7 @@ class LeaderTransfer(msgspec.Struct, frozen=True):
 
 
 class NodeLoad(msgspec.Struct, frozen=True):
-    """The load of a node. Traffic and bytes are 0 below feature level 5.
+    """The load of a node.
 
     Attributes:
         groups: The number of Paxos groups that it hosts.
@@ -254,22 +254,18 @@ class Nodes:
         await ask_for(self._shell, SetReplicas(between(replicas, "replicas", 1, REPLICAS_MAX - 1)), NodesReply)
 
     async def groups(self) -> int:
-        """Return the number of Paxos groups that store ordinary topics.
-
-        Raises:
-            CorgiError: "unsupported-version" if the nodes run a release before 0.5.0.
-        """
+        """Return the number of Paxos groups that store ordinary topics."""
         await ask_for(self._shell, ListNodes(), ListNodesReply)  # one node at least is current afterwards
         replies = await ask_each_node(self._shell, Status(), StatusReply)
         if count := max((reply.counters.get("groups_ordinary", 0) for reply in replies), default=0):
             return round(count)
-        raise levels.not_active("adding Paxos groups", levels.ADDED_GROUPS)
+        raise CorgiError("unreachable", "no node has reported the number of Paxos groups")
 
     @write_call
     async def set_groups(self, groups: int) -> None:
         """Add Paxos groups for new topics and partitions, and wait up to 10 s for them to start.
 
-        Existing partitions stay in their Paxos groups. This needs feature level 5, and cannot be undone.
+        Existing partitions stay in their Paxos groups. This cannot be undone.
 
         Args:
             groups: The new total, without memory groups and those of topics with their own replication factor.
@@ -286,18 +282,18 @@ class Nodes:
             await asyncio.sleep(START_POLL_S)
 
     async def settings(self) -> dict[str, int]:
-        """Return the cluster settings, including those that have their default. Nodes before 0.4.0 have none."""
+        """Return the cluster settings, including those that have their default."""
         reply = await ask_for(self._shell, ListNodes(), ListNodesReply)
         return {key: int(value) for key, value in reply.settings.items()}
 
     @write_call
     async def configure(self, **settings: int | str | None) -> None:
-        """Change cluster settings. This needs feature level 4.
+        """Change cluster settings.
 
         Args:
             **settings: `retention_ms` and `retention_bytes` are the defaults of new topics.
                 `transaction_timeout_max_ms` limits the transaction timeout of Kafka producers.
-                `offset_expiry_ms` and `transactional_id_expiry_ms`, which need feature level 9, say when idle
+                `offset_expiry_ms` and `transactional_id_expiry_ms` say when idle
                 consumer groups and transactional IDs are deleted. None selects a default.
         """
         changes = {key: None if value is None else str(value) for key, value in settings.items()}

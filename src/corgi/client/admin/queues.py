@@ -10,7 +10,6 @@ from typing import Unpack
 
 import msgspec
 
-from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
@@ -247,9 +246,6 @@ class Queues:
             group: The consumer group.
             after: The `next` of the previous page.
             limit: The maximum number of workers, up to 500.
-
-        Raises:
-            CorgiError: "unsupported-version" from a node before release 0.9.0.
         """
         between(limit, "limit", 1, WORKERS_LISTED_MAX)
         return await worker_page(self._shell, await self._route(topic), group_name(group), after, limit)
@@ -444,10 +440,8 @@ class Queues:
                 route.topic, partition, group_name(group), limit - len(found), after=position, stored=True
             )
             reply = await ask_for(self._shell, message, FindQueuesReply, group=int(route.groups[partition]))
-            if reply.resume is None:
-                raise CorgiError("unsupported-version", "the node cannot list queues in pages", hint="upgrade it")
             found = [*found, *[(info, partition) for info in reply.found]]
-            partition, position = partition if reply.resume else partition + 1, reply.resume
+            partition, position = partition if reply.resume else partition + 1, reply.resume or b""
         return found, f"{partition}-{position.hex()}" if partition < route.partitions else None
 
     async def _describe_all(
@@ -478,7 +472,6 @@ class Queues:
         return route, route.keyed[name], name
 
     async def _settle(self, route: TopicRoute, message: SettleMessages) -> SettleMessagesReply:
-        message = legacy_settlements.encode_request(message, self._shell.core.routing.level, NAME_CHARS_MAX)
         return await ask_for(self._shell, message, SettleMessagesReply, group=int(route.groups[message.partition]))
 
     async def _hot(self, route: TopicRoute, limit: int) -> Sequence[FindHotQueuesReply]:

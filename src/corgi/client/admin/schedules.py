@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Literal
@@ -27,7 +26,6 @@ from corgi.client.transport.write_calls import write_call
 from corgi.wire import schedule_messages as s
 
 Missed = Literal["once", "all", "skip"]
-REPUT_STEP_S = 0.05  # for each number of a Paxos group, so that racing puts are repeated one after the other
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -123,13 +121,10 @@ class Schedules:
         request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed, origin=self._origin)
         request.check()
         group = int(route.groups[partition])
-        while True:
-            reply = await ask_for(self._shell, request, s.ChangeScheduleReply, group=group, payload=(batch,))
-            if reply.schedule is not None:
-                return _schedule(reply.schedule, topic)
-            if found := await self._delete_moved(name, topic, group):
-                return found[0]
-            await asyncio.sleep(REPUT_STEP_S * (group + 1))
+        reply = await ask_for(self._shell, request, s.ChangeScheduleReply, group=group, payload=(batch,))
+        if reply.schedule is None:
+            raise CorgiError("malformed-frame", "the response contains no schedule")
+        return _schedule(reply.schedule, topic)
 
     async def get(self, name: str, topic: str | None = None) -> Schedule:
         """Return a schedule with its whole message. `topic` is needed only if several topics use the name.
@@ -171,19 +166,6 @@ class Schedules:
         return await Publisher(self._shell).publish(
             schedule.topic, schedule.value, key=schedule.key, headers=headers, partition=schedule.partition
         )
-
-    async def _delete_moved(self, name: str, topic: str, group: int) -> Sequence[Schedule]:
-        """Delete a schedule in the other Paxos groups, which nodes below feature level 8 leave to the client.
-
-        Return what remains. That is nothing if two puts have deleted each other's schedule.
-        """
-        found = await self._find(topic, name, s.LISTED_MAX)
-        groups = (await route_of(self._shell, topic)).groups
-        moved = [one for one in found if groups[one.partition] != group]
-        if len(moved) in (0, len(found)):
-            return found
-        await self._delete_copies(moved)
-        return await self._find(topic, name, s.LISTED_MAX)
 
     async def _delete_copies(self, copies: Sequence[Schedule]) -> None:
         for copy in copies:

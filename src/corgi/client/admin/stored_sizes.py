@@ -46,7 +46,7 @@ async def measure(shell: Shell, topics: Sequence[TopicDescription], timeout_s: f
             try:
                 reply = await ask_for(shell, request, DescribeSizesReply, group=group, timeout_s=timeout_s)
             except CorgiError as error:
-                if not error.retryable and error.code != "unsupported-version":
+                if not error.retryable:
                     raise
                 unknown.update(ids[at:])
                 return

@@ -8,9 +8,8 @@ from typing import Any
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.limits import CERTIFICATE_WARNING_S
-from corgi.client.admin.health import Cluster, linked_nodes, survey_level
+from corgi.client.admin.health import Cluster, linked_nodes
 from corgi.client.admin.trust import distrust
 from corgi.wire.tls_messages import DescribeTlsReply
 
@@ -22,21 +21,19 @@ NodeCheck = Callable[[DescribeTlsReply], list[str]]
 async def check_tls(mq: Cluster, further: NodeCheck | None = None) -> dict[str, Any]:
     """Return the document of ``corgi cluster tls --output json``. ``further`` returns more problems of a node."""
     nodes = await linked_nodes(mq)
-    level = survey_level(nodes, await mq.status())["level"]
-    return summarise([node.node for node in nodes], await mq.nodes.tls(), level, time.time(), further)
+    return summarise([node.node for node in nodes], await mq.nodes.tls(), time.time(), further)
 
 
 def summarise(
     members: Sequence[int],
     replies: Sequence[DescribeTlsReply],
-    level: int,
     now_s: float,
     further: NodeCheck | None = None,
 ) -> dict[str, Any]:
     """Build the report from the replies of the nodes that answered."""
     answered = {reply.node for reply in replies}
     problems = [
-        f"node {node} did not answer: it is down, runs an older release, or does not accept this client's TLS setting"
+        f"node {node} did not answer: it is down, or does not accept this client's TLS setting"
         for node in members
         if node not in answered
     ]
@@ -46,7 +43,7 @@ def summarise(
     return {
         "ok": not problems,
         "problems": problems,
-        "next": "fix the problems before the next step" if problems else _next_step(replies, level, now_s),
+        "next": "fix the problems before the next step" if problems else _next_step(replies, now_s),
         "nodes": [msgspec.to_builtins(msgspec.structs.asdict(reply)) for reply in replies],
     }
 
@@ -64,13 +61,11 @@ def _problems(own: DescribeTlsReply, replies: Sequence[DescribeTlsReply], now_s:
     return problems
 
 
-def _next_step(replies: Sequence[DescribeTlsReply], level: int, now_s: float) -> str:
+def _next_step(replies: Sequence[DescribeTlsReply], now_s: float) -> str:
     lowest = min(MODES.index(reply.mode) for reply in replies)
     behind = ", ".join(f"node {reply.node}" for reply in replies if reply.mode == MODES[lowest])
     if MODES[lowest] == "require":
         return _maintenance(replies, now_s)
-    if level < levels.NODE_NAMES:
-        return "next: raise the feature level: corgi cluster level --raise"
     if all(reply.mode == "off" for reply in replies):
         return 'next: create certificates (corgi cluster tls init), and restart each node with tls_mode = "allow"'
     if MODES[lowest] == "prefer" and (hosts := sorted({host for reply in replies for host in reply.plaintext_hosts})):

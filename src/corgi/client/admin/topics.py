@@ -37,7 +37,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
 from corgi.client.transport.dedup_ids import free_id, partition_of_id
-from corgi.client.transport.fetching import FETCHES_AT_ONCE, FetchTarget, fetch, fetch_each
+from corgi.client.transport.fetching import FetchTarget, fetch, fetch_each
 from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes, rule_out_effect, write_call
@@ -270,15 +270,7 @@ class Topics:
         info = await info_of(self._shell, name)
         numbers = range(len(info.groups))
         responses = await self._ask_all(info, numbers, question)
-        if question >= 0:
-            found: Numbers = []
-            for at_once in (
-                numbers[first : first + FETCHES_AT_ONCE] for first in range(0, len(numbers), FETCHES_AT_ONCE)
-            ):
-                found += await asyncio.gather(*[self._at_time(info, n, question, *responses[n]) for n in at_once])
-        else:
-            found = [offset for offset, _ in responses]
-        return dict(zip(numbers, found, strict=True))
+        return {number: offset for number, (offset, _) in zip(numbers, responses, strict=True)}
 
     async def sizes(self, *topics: str | TopicDescription, timeout: Duration = "3s") -> dict[str, StoredSize]:
         """Measure how much topics store on disk and in the object store.
@@ -291,8 +283,7 @@ class Topics:
             timeout: How long to wait for each answer.
 
         Returns:
-            The sizes by topic name. A size is None if a partition has no majority, or its leader runs a release
-            before 0.9.0.
+            The sizes by topic name. A size is None if a partition has no majority.
 
         Raises:
             CorgiError: "unknown-topic".
@@ -454,7 +445,7 @@ class Topics:
             Whether the ID was in use.
 
         Raises:
-            CorgiError: "unknown-topic", or "unsupported-version" below feature level 6.
+            CorgiError: "unknown-topic".
         """
         id_ = short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX)
         route = await route_of(self._shell, topic_name(name))
@@ -562,21 +553,6 @@ class Topics:
         ]
         return _description(reply.topic, groups)
 
-    async def _at_time(self, info: TopicInfo, partition: int, time_ms: int, offset: int, found_ms: int) -> int:
-        """Find the exact offset for a time, because nodes before release 0.4.0 return only the start of its batch."""
-        if found_ms < 0:
-            return offset  # the end offset
-        place = FetchTarget(info.name, TopicId(info.topic), partition, int(info.groups[partition]))
-        try:
-            piece = await fetch(self._shell, place, offset, committed=False, bytes_max=1, wait_ms=0)
-        except CorgiError as error:
-            if error.code not in ("offset-out-of-range", "record-lost"):
-                raise
-            return offset
-        if not piece.messages or piece.messages[0].offset != offset:
-            return offset  # a transaction marker, or a record that has just been removed
-        return next((message.offset for message in piece.messages if message.timestamp >= time_ms), offset)
-
     async def _offsets(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Numbers:
         return [offset for offset, _ in await self._ask_all(info, partitions, question)]
 
@@ -649,10 +625,9 @@ def _offsets_error(answer: WireMessage) -> CorgiError | None:
     return None
 
 
-def history_of(topics: Topics) -> tuple[str, int]:
-    """Return the id of the cluster's history and its feature level, as of the last ``describe``. Pass `mq.topics`."""
-    routing = topics._shell.core.routing
-    return routing.history, routing.level
+def history_of(topics: Topics) -> str:
+    """Return the id of the cluster's history, as of the last ``describe``. Pass `mq.topics`."""
+    return topics._shell.core.routing.history
 
 
 def feature_level(topics: Topics) -> int:

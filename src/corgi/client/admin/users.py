@@ -12,7 +12,6 @@ from typing import TypedDict, Unpack
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.auth import roles
 from corgi.base.auth.access import Kind, Operation, Rule
 from corgi.base.auth.credentials import Salting, new_credentials
@@ -33,7 +32,6 @@ from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
 from corgi.wire import user_messages as u
-from corgi.wire.messages import Metadata, MetadataReply
 
 LIMIT_MAX = 100_000
 _QUOTA_MAX = 2**40
@@ -277,7 +275,7 @@ class Users:
             name: The user.
             password: The new password.
             keep_old: Rotate without an interruption. Tokens and connections stay, and the current password is also
-                accepted for 7 days, or until `drop_old_password`. Needs feature level 9.
+                accepted for 7 days, or until `drop_old_password`.
 
         Raises:
             CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using, or
@@ -305,11 +303,9 @@ class Users:
         """Stop accepting the password that `set_password` has kept, if there is one. Open connections stay.
 
         Raises:
-            CorgiError: "unknown-user"; "unsupported-version" below feature level 9.
+            CorgiError: "unknown-user".
         """
-        edit = Edit("drop-old-password", _name(name))
-        await self._require_old_passwords()
-        await _change(self._shell, edit)
+        await _change(self._shell, Edit("drop-old-password", _name(name)))
 
     @write_call
     async def lock_out(self, name: str) -> None:
@@ -407,16 +403,8 @@ class Users:
             return []
         return [user.name for user in reply.users if user.admin and not user.no_login]
 
-    async def _require_old_passwords(self) -> None:
-        """Check the level here too, because an older node closes the connection for an unknown edit."""
-        if self._shell.core.routing.level < levels.OLD_PASSWORDS:
-            reply = await ask_for(self._shell, Metadata(()), MetadataReply)
-            if reply.level < levels.OLD_PASSWORDS:
-                raise levels.not_active("keeping an old password", levels.OLD_PASSWORDS)
-
     async def _saltings(self, name: str) -> builtins.list[Salting]:
         """Return the salts that a user's second password must share."""
-        await self._require_old_passwords()
         reply = await ask_for(self._shell, u.ListUsers(name), u.ListUsersReply)
         return [Salting(*one) for user in reply.users for one in user.saltings]
 

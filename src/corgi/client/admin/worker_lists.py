@@ -17,8 +17,8 @@ class WorkerDescription(msgspec.Struct, frozen=True):
 
     Attributes:
         name: Its client's name and a random suffix, as in `Job.worker`.
-        host: The host name that it reports, or "" if its release is before 0.9.0.
-        release: The release of Corgi that it runs, or "" likewise.
+        host: The host name that it reports.
+        release: The release of Corgi that it runs.
         in_flight: The number of jobs that it holds, including prefetched ones.
         running: The number of jobs whose start it has reported. It does that after about 100 ms.
         jobs: The IDs of up to 10 of those, the longest running first.

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from corgi.base import dead_letters as letters
-from corgi.base import levels, part_names
+from corgi.base import part_names
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.letter_topics import route_letter
@@ -53,9 +53,8 @@ class DeadLetterWriter:
     def dead_letter(self, message: Delivered[Any], reason: str, *, queues: bool) -> tuple[str, RecordFields]:
         """Return the dead-letter topic and the record for it. ``queues``: the consumer is a queue worker."""
         origin = self._origin(message)
-        routing = self._shell.core.routing
-        route = routing.topics.get(origin.topic)
-        is_marked = not queues and route is not None and route.queues and routing.level >= levels.CONTINUED_JOBS
+        route = self._shell.core.routing.topics.get(origin.topic)
+        is_marked = not queues and route is not None and route.queues
         extra = [(letters.BY_OFFSET, b"")] if is_marked else []
         fields = letters.letter(_stored_fields(message), origin, message.attempt, reason, extra, traceback_in(reason))
         return part_names.dead_topic(origin.topic, self._group), fields
@@ -99,9 +98,7 @@ class DeadLetterWriter:
         if len(batch) > result.batch_bytes_max:
             await self._topics.alter(topic, max_batch_bytes=letters.limit_for(len(batch)))
         publish = partial(publish_batch, self._shell, result.topic, result.partition, result.group, batch)
-        if self._shell.core.routing.level < levels.LETTER_DEDUP_IDS:  # older nodes refuse a consumer's ID
-            await publish(None)
-        elif not settles or topic != part_names.dead_topic(self._origin(message).topic, self._group):
+        if not settles or topic != part_names.dead_topic(self._origin(message).topic, self._group):
             await publish(b"")
         else:
             source = await route_of(self._shell, message.topic)
@@ -130,8 +127,7 @@ class DeadLetterWriter:
 
     async def _create(self, topic: str, source: str) -> TopicRoute:
         described = await self._topics.describe(source)
-        has_labels = self._shell.core.routing.level >= levels.LETTER_GROUP_LABELS  # older nodes refuse a consumer's
-        label: dict[str, Any] = part_names.group_label(topic, self._group) if has_labels else {}
+        label: dict[str, Any] = part_names.group_label(topic, self._group)
         try:
             found = await self._topics.create(
                 topic,
@@ -199,27 +195,26 @@ async def publish_batch(
     partition: int,
     paxos_group: int,
     batch: bytes,
-    dedup_id: bytes | None,
+    dedup_id: bytes,
     settled_for: tuple[str, ...] | None = None,
 ) -> tuple[int, bool]:
     """Store an encoded batch on a majority. Return its offset, and whether that is of an earlier one with this ID.
 
-    An empty ID only protects the call against its own retries. With None, below feature level 3, or while the table of
-    IDs is full, the batch is stored at least once. ``settled_for`` needs an ID. Raises CorgiError.
+    An empty ID only protects the call against its own retries. While the table of IDs is full, a batch without
+    ``settled_for`` is stored at least once. Raises CorgiError.
     """
-    if dedup_id is not None and shell.core.routing.level >= levels.DATA_RECORDS:
-        token = bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
-        window_ms = letters.COPY_WINDOW_MS if dedup_id else 0
-        once = PublishOnce(token, topic, partition, len(batch), dedup_id, window_ms, settled_for=settled_for)
-        try:
-            reply = await ask_for(shell, once, PublishOnceReply, group=paxos_group, payload=(batch,))
-        except CorgiError as error:
-            if error.code == "permission-denied" and settled_for == ():  # a retry for the only group needs no Read
-                return await publish_batch(shell, topic, partition, paxos_group, batch, dedup_id)
-            if error.code != "too-many-dedup-ids" or settled_for is not None:
-                raise
-        else:
-            return reply.offset, reply.duplicate
+    token = bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
+    window_ms = letters.COPY_WINDOW_MS if dedup_id else 0
+    once = PublishOnce(token, topic, partition, len(batch), dedup_id, window_ms, settled_for=settled_for)
+    try:
+        reply = await ask_for(shell, once, PublishOnceReply, group=paxos_group, payload=(batch,))
+    except CorgiError as error:
+        if error.code == "permission-denied" and settled_for == ():  # a retry for the only group needs no Read
+            return await publish_batch(shell, topic, partition, paxos_group, batch, dedup_id)
+        if error.code != "too-many-dedup-ids" or settled_for is not None:
+            raise
+    else:
+        return reply.offset, reply.duplicate
     request = Produce(ACKS["quorum"], PUBLISH_TIMEOUT_MS, ((topic, partition, len(batch)),))
     produced = await ask_for(shell, request, ProduceReply, group=paxos_group, payload=(batch,))
     _, offset, _ = produced.results[0]

@@ -101,8 +101,8 @@ class Delivered(Message[V], Generic[V], gc=False):
             delay: The delay, from 0 to 30 days.
 
         Raises:
-            CorgiError: `invalid-argument` for an invalid delay or a topic without queues, `unsupported-version` below
-                feature level 5, or `not-delivered`. The message then stays unsettled.
+            CorgiError: `invalid-argument` for an invalid delay or a topic without queues, or `not-delivered`. The
+                message then stays unsettled.
         """
         self.held.keeper.settle(self, Decision(Action.POSTPONE, delay))
 
@@ -331,8 +331,6 @@ class AssignedUnit:
 
     Attributes:
         is_added: The coordinator has reported that the partition was added after the consumer group started.
-        not_before_ms: Skip older messages in the batch at ``start``, which is all that a lookup by time names on nodes
-            before release 0.4.0.
         running: Number of messages that the application has received and not settled.
         ready: Messages that the runner may start, in order.
         batched: The offsets of messages that have started in a batch, and are still queued in their lanes.
@@ -345,7 +343,7 @@ class AssignedUnit:
 
     __slots__ = (
         "batched", "committed", "counts", "failing", "finished", "full", "handed", "has_copies",
-        "head_offsets", "in_flight", "is_added", "keeper", "lanes", "metadata", "not_before_ms", "notes",
+        "head_offsets", "in_flight", "is_added", "keeper", "lanes", "metadata", "notes",
         "owner_epoch", "parked", "partition", "progress", "ready", "reset", "retry_at", "running", "sending", "slice",
         "start", "state", "topic", "topic_id", "version",
     )  # fmt: skip
@@ -371,7 +369,6 @@ class AssignedUnit:
         self.committed: Checkpoint | None = None
         self.reset = False  # the next commit may move the offset back
         self.start = 0
-        self.not_before_ms = -1
         self.running = 0
         self.full = False  # backpressure: do not read from this unit
         self.lanes: Lanes[Delivered[Any]] = Lanes()

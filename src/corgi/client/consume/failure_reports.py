@@ -1,7 +1,7 @@
 """Reports of failed attempts on topics without queues, for traces.
 
-Reporting is best effort and never delays a handler. Reports are dropped if the buffer is full, if the cluster is below
-feature level 3, or if it does not answer in time.
+Reporting is best effort and never delays a handler. Reports are dropped if the buffer is full, or if the cluster
+does not answer in time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from corgi.wire.trace_messages import RecordTrace
 BUFFERED_MAX = 10_000  # reports of one consumer
 COMMITTED_ERROR_CHARACTERS_MAX = 200  # a commit may carry a thousand failures; the copy has the longer text
 CLOSE_TIMEOUT_S = 1.0
-UNSUPPORTED_PAUSE_S = 30.0  # how long to stay silent after a cluster refused reports as unsupported
 
 _Partition = tuple[TopicId, int, int]  # topic, partition, Paxos group
 
@@ -55,7 +54,6 @@ class FailureReporter:
         self._group = group
         self._queues: dict[_Partition, list[_Report]] = {}  # a partition is present while a request is due or in flight
         self._buffered = 0
-        self._paused_until = 0.0
         self._idle = asyncio.Event()
 
     def failed(
@@ -65,7 +63,7 @@ class FailureReporter:
         now = self._shell.loop.time()
         route = self._shell.core.routing.topics.get(message.topic)
         known = route is not None and message.partition < route.partitions
-        if route is None or not known or self._buffered >= BUFFERED_MAX or now < self._paused_until:
+        if route is None or not known or self._buffered >= BUFFERED_MAX:
             self.dropped += 1
             return
         partition = route.topic, message.partition, int(route.groups[message.partition])
@@ -103,8 +101,6 @@ class FailureReporter:
             self.dropped += count + len(queue)
             self._buffered -= len(queue)
             queue.clear()
-            if error.code == "unsupported-version":
-                self._paused_until = self._shell.loop.time() + UNSUPPORTED_PAUSE_S
         if self._queues[partition]:
             self._send(partition)
             return

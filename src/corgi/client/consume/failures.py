@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import Any, cast
 
-from corgi.base import levels
 from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.formatting import plural
@@ -203,8 +202,6 @@ class FailureHandler:
     def _postponement(self, delay: Duration) -> Postponed:
         if self.postpone_at_leader is None:
             raise cannot_postpone()
-        if self._shell.core.routing.level < levels.STEERED_JOBS:
-            raise levels.not_active("postponing a job", levels.STEERED_JOBS)
         delay_s = seconds(delay, "delay", zero=True)
         if delay_s * 1000 > DELAY_MS_MAX:
             text = f"a job can be postponed by at most {DELAY_MS_MAX // 86_400_000} days, not {delay!r}"

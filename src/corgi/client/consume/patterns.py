@@ -19,7 +19,7 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
 
 logger = logging.getLogger("corgi.client")
-FOLLOWED_MAX = 500  # each may have a retry topic, and nodes before 0.9.0 accept 1,000 topics per member
+FOLLOWED_MAX = 500  # each may also have a retry topic
 _PATTERN = re.compile(rf"[A-Za-z0-9._-]{{0,{TOPIC_NAME_MAX}}}\*")
 _UNKNOWN_TOPIC = BY_CODE["unknown-topic"].number
 

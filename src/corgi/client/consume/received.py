@@ -181,8 +181,8 @@ class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its re
             delay: The delay, from 0 to 30 days.
 
         Raises:
-            CorgiError: `invalid-argument` for an invalid delay or after `mq.leases.extend`, `not-delivered` if the
-                message is already settled, or `unsupported-version` below feature level 5.
+            CorgiError: `invalid-argument` for an invalid delay or after `mq.leases.extend`, or `not-delivered` if the
+                message is already settled.
         """
         return self._settle(Decision(Action.POSTPONE, delay))
 

@@ -178,7 +178,7 @@ class Subscription(Generic[V]):
 
 def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:
     """Decode a delivery, without the messages before its start position. Raises "corrupt-batch"."""
-    partition, batch, wanted, _, not_before_ms, _ = delivery
+    partition, batch, wanted, _, _ = delivery
     messages = [
         Message(
             topic,
@@ -193,7 +193,4 @@ def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:
     ]
     if messages and messages[0].offset < wanted:
         messages = [message for message in messages if message.offset >= wanted]
-    if not_before_ms >= 0:
-        first = next((at for at, message in enumerate(messages) if message.timestamp >= not_before_ms), len(messages))
-        del messages[:first]
     return messages

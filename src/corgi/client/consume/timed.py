@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, as_bytes, between, group_name, seconds, topic_name
 from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
@@ -124,7 +123,7 @@ async def receive_leases(
     shell = leases._shell
     route = await route_of(shell, topic_name(topic))
     check_queues(route.info.config, route.name)
-    if terms.key is None and shell.core.routing.level >= levels.POLL_ATTEMPTS:
+    if terms.key is None:
         poll_terms = PollTerms(terms.group, terms.limit, terms.lease_s, wait_s)
         leased: list[Leased] = []
         async with waiting:
@@ -154,7 +153,7 @@ async def poll_leases(leases: Leases, topic: str, terms: PollTerms) -> list[Leas
     """Wait for messages, and give them timed leases with a single write. Pass `mq.leases`.
 
     Raises:
-        CorgiError: `unknown-topic`, `unsupported-version` below feature level 4, `no-quorum` or `timeout`.
+        CorgiError: `unknown-topic`, `no-quorum` or `timeout`.
     """
     return await poll(leases._shell, await route_of(leases._shell, topic_name(topic)), terms)
 

@@ -224,14 +224,12 @@ class Consumer:
         if not isinstance(answer, ListOffsetsReply):
             streams[0].subscription.fail(answer if isinstance(answer, CorgiError) else CorgiError("malformed-frame"))
             return
-        for stream, (number, offset, found_ms) in zip(streams, answer.partitions, strict=True):
+        for stream, (number, offset, _) in zip(streams, answer.partitions, strict=True):
             if stream.state is not StreamState.UNPLACED:
                 continue
             if number:
                 stream.subscription.fail(error_from_number(number))
                 return
-            if stream.start.kind == "time" and found_ms >= 0:
-                stream.not_before_ms = stream.start.number
             stream.place(offset)
             self._on_detached(stream)
 

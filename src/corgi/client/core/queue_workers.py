@@ -54,7 +54,7 @@ HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a
 HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
 NO_NUMBER = -1  # of an attachment whose attach request has yet to be sent
-UNKNOWN_RESETS = -1  # before the first attach, and from a leader before release 0.4.0
+UNKNOWN_RESETS = -1  # before the first attach
 ALIGN_S = 0.25  # sleeping workers send their heartbeats at multiples of this on the wall clock
 NAMED_BYTES_MAX = HEADER_BYTES_MAX // 2  # keys in one attach request; the leader asks again for the others
 
@@ -216,11 +216,6 @@ class Attachment:
         """Whether it must attach, and has not sent the request yet."""
         return self.state is State.DUE
 
-    @property
-    def has_outdated_leader(self) -> bool:
-        """Whether its leader, once it has attached, is too old for timed leases and for rejecting by receipt."""
-        return self.resets == UNKNOWN_RESETS
-
     def trusted_at(self, now: float) -> bool:
         """Return whether the lease is valid at this time. This only reads, so any thread may call it."""
         return now - self.confirmed_at <= self.held_s and not self.kept
@@ -264,7 +259,6 @@ class QueueWorkers:
         self._spoke_at: dict[NodeId, float] = {}  # when each node last received a heartbeat or an attach request
         self._due: dict[Attachment, None] = {}  # workers waiting to attach
         self._check_at = 0.0
-        self._room_min = 0  # 1 after a node of release 0.2.0 has refused a credit of 0
         self._session = ""  # this client's session name, taken from its first worker
 
     def begin(self, spec: WorkerSpec, listener: Listener) -> Attachment:
@@ -487,7 +481,7 @@ class QueueWorkers:
         self._by_number[number] = work
         spec, spent = work.spec, frozenset(work.spent)
         message = Work(
-            number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
+            number, spec.topic, spec.partition, spec.group, spec.worker, spec.room, spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
             unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (), sleeps=spec.sleeps,
             withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
@@ -509,9 +503,7 @@ class QueueWorkers:
                 error = CorgiError("not-leader")  # a newer leader exists
             if error is not None:
                 self._by_number.pop(number, None)
-                zero_refused = error.code == "invalid-argument" and not message.room
-                self._room_min |= zero_refused
-                if error.retryable or error.code == "outcome-unknown" or zero_refused:
+                if error.retryable or error.code == "outcome-unknown":
                     work.retry_at = self._clock.now() + work.backoff.next()
                     self._due[work] = None
                     self._wake()

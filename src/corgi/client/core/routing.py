@@ -12,9 +12,6 @@ from typing import Protocol
 from weakref import WeakSet
 from zlib import crc32
 
-from msgspec.structs import replace
-
-from corgi.base import levels
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError, reworded
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.incarnation import history_id, same_history
@@ -171,8 +168,6 @@ class Routing:
                 return False
             self._drop_topic(known)
             return True
-        if known is not None and known.topic == info.topic and not info.family:  # from a node of an older release
-            info = replace(info, family=known.info.family)
         if known is not None and (known.info == info or known.newer_than(info)):
             return False
         if known is not None and known.topic != info.topic:
@@ -198,8 +193,6 @@ class Routing:
         """Return why these topics cannot take part in a two-phase transaction, or ""."""
         if any(route.info.settings.in_memory for route in topics):
             return "a topic with durability=memory cannot take part in a two-phase commit"
-        if self.level < levels.QUEUE_TRANSACTIONS and any(route.queues for route in topics):
-            return f"a two-phase commit with queues needs feature level {levels.QUEUE_TRANSACTIONS}"
         return ""
 
     def lags(self, number: int, name: str, topic: int, partition: int) -> bool:

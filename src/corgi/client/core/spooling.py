@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 
-from corgi.base import levels
 from corgi.base.errors import BY_CODE, OVERLOADED, TOPIC_FULL
 from corgi.base.ids import NodeId
 from corgi.client.core.batch import GroupQueue, OutgoingBatch, PartitionQueue, ProduceRequest
@@ -128,8 +127,6 @@ class Spooling:
         for batch, (number, offset, _) in zip(sending.batches, results, strict=True):
             queue = batch.queue
             if number:
-                # Older nodes also say this after a failed write, which may still be read after a restart.
-                batch.unknown |= number == SPOOL_FULL and self._routing.level < levels.TRUE_REFUSALS
                 if number not in (OVERLOADED, TOPIC_FULL) and not batch.gone:
                     group.refused_by.add(sending.node)
             elif queue.group is group:

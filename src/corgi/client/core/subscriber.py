@@ -45,7 +45,7 @@ class Start(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One batch for the consumer, which skips records below ``wanted`` or older than ``not_before_ms``.
+    """One batch for the consumer, which skips records below ``wanted``.
 
     ``end`` is the partition's end offset when the batch was pushed, from which the consumer computes its lag.
     """
@@ -54,7 +54,6 @@ class Delivery(NamedTuple):
     batch: memoryview
     wanted: Offset
     next_offset: Offset
-    not_before_ms: int
     end: Offset
 
 
@@ -73,7 +72,6 @@ class Stream:
         "group",
         "id",
         "node",
-        "not_before_ms",
         "owed",
         "partition",
         "position",
@@ -98,7 +96,6 @@ class Stream:
         self.state = StreamState.UNPLACED
         self.position = Offset(-1)
         self.received = False  # whether a batch has been queued for the consumer
-        self.not_before_ms = -1
         self.id = 0  # unique per attachment, so that late pushes for an earlier one are ignored
         self.node = NO_NODE
         self.avoid = NO_NODE
@@ -256,8 +253,6 @@ class Subscription:
             return False
         wanted = Offset(max(stream.position, first))
         self.dropped += wanted - first
-        if first > stream.position:
-            stream.not_before_ms = -1  # it applies only to the batch in which the lookup ended
         stream.position = Offset(last + 1)
         stream.damaged = 0
         if header.attributes & ATTRIBUTE_CONTROL:
@@ -265,8 +260,7 @@ class Subscription:
             return True
         stream.buffered_bytes += len(batch)
         self.deliveries += 1
-        self._ready.append(Delivery(stream.partition, batch, wanted, stream.position, stream.not_before_ms, end))
-        stream.not_before_ms = -1
+        self._ready.append(Delivery(stream.partition, batch, wanted, stream.position, end))
         stream.received = True
         return True
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.records import Header, encode_batch
@@ -29,7 +28,7 @@ async def publish_first(topics: Topics, topic: str, key: bytes, value: bytes, he
     """
     shell = topics._shell
     route = shell.core.routing.topics.get(topic)
-    if route is None or shell.core.routing.level < levels.FIRST_VALUES or len(value) > VALUE_BYTES_MAX:
+    if route is None or len(value) > VALUE_BYTES_MAX:
         return False
     record = key, value, with_current_trace(list(headers)) or (), int(shell.wall() * 1000)
     batch = encode_batch([record], codec=shell.options.compression)

@@ -150,7 +150,7 @@ class Publisher:
             timer_id: A name of up to 54 bytes for a delayed message, for `timers.cancel`. While it is pending, another
                 publish with this name and key stores nothing and returns its timer with `duplicate` set.
             replace: With `timer_id`, cancel that pending message instead, and store this one in the same step. This
-                moves a timer, or changes its message. It needs feature level 7.
+                moves a timer, or changes its message.
             priority: In a topic created with `priorities=N`, from 0 (the default) to N - 1. Higher is sooner.
             expires: In a topic with queues, an aware datetime or a duration from now. If no worker has received the
                 message by then, it is dropped or dead-lettered.

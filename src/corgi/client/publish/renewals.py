@@ -1,7 +1,7 @@
 """Transactions that the cluster aborts soon after their process has died, because they hold later jobs back.
 
-Such a transaction has a lease, which its process renews until the timeout. Below feature level 8, the cluster ignores
-the lease. A process that is alive can lose it too: its event loop is blocked, or its link is congested. The transaction
+Such a transaction has a lease, which its process renews until the timeout.
+A process that is alive can lose it too: its event loop is blocked, or its link is congested. The transaction
 is then repeated once without a lease.
 """
 

@@ -11,7 +11,6 @@ from functools import partial
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import PARTITIONS_MAX
@@ -192,8 +191,6 @@ class Timers:
         except (TypeError, ValueError):
             raise bad_cursor(after) from None
         found, last = await self._list(topic, between(limit, "limit", 1, LISTED_MAX), position)
-        if last is not None and not last.position:
-            raise CorgiError("unsupported-version", "the node cannot list timers in pages", hint="upgrade the nodes")
         return Page([*found.next], None if last is None else last.position.hex(), found.total)
 
     async def _list(self, topic: str | None, limit: int, after: bytes | None) -> tuple[TimerList, TimerInfo | None]:
@@ -357,7 +354,7 @@ async def cancel_timer(shell: Shell, id_: str, offset: int = -1) -> None:
     """Cancel a timer by its id. A name means its current timer, unless the ``offset`` in `__delay` is given."""
     topic, partition, name = timer_parts(id_)
     route = await _route_with(shell, topic, partition)
-    if is_named(name) and shell.core.routing.level >= levels.PARTITION_TIMER_NAMES:
+    if is_named(name):
         name = as_partition_id(name)  # an id from an earlier level would also mean the timers of other partitions
     await _cancel(shell, route, partition, name, offset)
 

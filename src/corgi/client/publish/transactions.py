@@ -1,6 +1,6 @@
 """The client side of transactions that span several Paxos groups.
 
-The batches and checkpoints are sent in one request. If the cluster does not support that, there are three steps: open
+The batches and checkpoints are sent in one request. If they do not fit, or that fails, there are three steps: open
 (which stages the checkpoints), append the batches, and commit. A failure before the commit request means that the
 transaction never commits. After a failure during it, the outcome is unknown until ``fence`` has ended everything that
 the producer began.
@@ -35,7 +35,6 @@ ACKS_QUORUM = 2
 NAMES_TRIED = 10_000  # with 1,024 Paxos groups, about one name in a thousand hashes to a given group
 _ENDED_CODES = ("transaction-aborted", "transaction-ended")
 RENEW_NAME_S = 3600.0  # a producer's name is renewed before its next transaction once this has passed, or sooner
-RECHECK_SUPPORT_S = 5.0  # how often to check whether the cluster accepts single-request transactions yet
 PartitionKey = tuple[TopicId, int]
 Stored = tuple[int, int]  # offset, time in ms
 R = TypeVar("R", bound=m.WireMessage)
@@ -139,7 +138,6 @@ class TwoPhases:
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._stepwise_until = 0.0  # until then, assume that single-request transactions are unsupported
 
     async def carry_out(
         self,
@@ -185,7 +183,7 @@ class TwoPhases:
     ) -> list[Stored] | None:
         """Commit in one request. Return None if nothing happened and the separate steps may be tried."""
         places = {part.place for part in parts}
-        if len(places) < len(parts) or len(parts) > BATCHES_MAX or self._shell.loop.time() < self._stepwise_until:
+        if len(places) < len(parts) or len(parts) > BATCHES_MAX:
             return None
         bodies = [identity.stamp(part, transactional=True) for part in parts]
         batches = tuple([(*part.place, len(body)) for part, body in zip(parts, bodies, strict=True)])
@@ -199,15 +197,9 @@ class TwoPhases:
 
         home = self._shell.core.routing.home(identity.name)
         expires_at = self._shell.loop.time() + life_s
-        try:
-            answer, _ = await ask(
-                self._shell, message, group=home, beside=groups, judge=judge, timeout_s=timeout_s, payload=bodies
-            )
-        except CorgiError as error:
-            if error.code != "unsupported-version":
-                raise
-            self._stepwise_until = self._shell.loop.time() + RECHECK_SUPPORT_S
-            return None
+        answer, _ = await ask(
+            self._shell, message, group=home, beside=groups, judge=judge, timeout_s=timeout_s, payload=bodies
+        )
         if not isinstance(answer, t.TransactReply):
             raise CorgiError("malformed-frame", f"unexpected reply {type(answer).__name__}")
         refused = error_in(answer)

@@ -34,7 +34,7 @@ class SubmitApi(Publisher):
             value: The job's value.
             **options: These options of `publish`: `key`, `headers`, `partition`, `timeout`, `priority`, `expires`,
                 `delay`, `deliver_at`, `dedup_id`, `dedup_for`, `timer_id` and `replace`. Also `unique`, a name:
-                nothing is submitted while a job with this name and the same key is unfinished (feature level 9).
+                nothing is submitted while a job with this name and the same key is unfinished.
 
         Returns:
             The job or, for a duplicate `dedup_id`, `timer_id` or `unique` name, the first job.
@@ -91,8 +91,7 @@ class SubmitApi(Publisher):
             then: The callback, with its topic. A worker publishes it, with the further headers `corgi-batch` (the
                 batch's ID), `corgi-batch-failed` (a count) and `corgi-batch-failures` (positions, as in `3,7-9`).
             priority: The priority of every job, as for `publish`. It does not apply to the callback.
-            dedup_id: Submit nothing if a batch of this topic has had this ID within `dedup_for`. It needs feature
-                level 8.
+            dedup_id: Submit nothing if a batch of this topic has had this ID within `dedup_for`.
             dedup_for: How long the ID is remembered: 10 minutes by default, and never longer than the topic's results.
 
         Returns:

@@ -98,8 +98,8 @@ class JobBatch(SubmittedJob[BatchResult], Generic[R]):
         Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, and reports them as failed.
 
         Raises:
-            CorgiError: `result-expired` if the batch is no longer stored, or `unsupported-version` if the cluster has
-                not been upgraded. After any other error, some jobs may be cancelled, and you can call this again.
+            CorgiError: `result-expired` if the batch is no longer stored. After any other error, some jobs may be
+                cancelled, and you can call this again.
         """
         shell = self._watch.shell
         await cancel_members(shell, self._members or await read_members(shell, self._address))

@@ -165,8 +165,7 @@ class SubmittedJob(Generic[R]):
             A value that comes after the wait's timeout is stored too, but the wait still times out.
 
         Raises:
-            CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
-                `cancel`.
+            CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
         shell = self._watch.shell
         return await send_value(shell, await known_address(shell, self._located), name, value)

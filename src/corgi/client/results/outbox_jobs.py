@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.job_options import Expiry
 from corgi.client.results.api import SubmitApi
 from corgi.client.results.submitting import RequestOptions
-from corgi.client.results.watch import has_outbox_jobs
 from corgi.client.transport.requests import ask_for
 from corgi.wire.outcome_messages import RecordJobs, RecordJobsReply
 
@@ -23,12 +21,10 @@ class OutboxJobOptions(RequestOptions, total=False):
     expires: Expiry | None
 
 
-async def check_outbox_jobs(mq: SubmitApi, route: TopicRoute) -> None:
+def check_outbox_jobs(route: TopicRoute) -> None:
     """Raise CorgiError unless jobs that are sent to this topic can be recorded."""
     if not route.settings.results_group:
         raise CorgiError("invalid-argument", f"the topic {route.name!r} was created without results")
-    if not await has_outbox_jobs(mq._shell, route.name):
-        raise levels.not_active("jobs from an outbox", levels.OUTBOX_JOBS)
 
 
 async def record_outbox_jobs(mq: SubmitApi, route: TopicRoute, partition: int, tokens: Sequence[bytes]) -> None:

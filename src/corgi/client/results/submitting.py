@@ -10,7 +10,7 @@ from typing import NamedTuple, TypedDict, TypeVar, cast
 
 from msgspec.structs import replace
 
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.records import Header
@@ -27,11 +27,10 @@ from corgi.client.results.ids import JobAddress, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.watch import JobWatch, ask_about
 from corgi.client.trace_context import with_current_trace
-from corgi.client.transport.requests import ask_for, read_before_write, route_of, time_left
+from corgi.client.transport.requests import read_before_write, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT, write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
-from corgi.wire.messages import Metadata, MetadataReply
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
 R = TypeVar("R")
@@ -270,12 +269,6 @@ class Submitter:
         token = job_results.token_of(headers) or b""
         timeout = options.get("timeout")
         timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
-        if unique and self._shell.core.routing.level < levels.UNIQUE_JOBS:  # an older node would ignore the name
-            began = self._shell.loop.time()
-            metadata = await ask_for(self._shell, Metadata((topic,)), MetadataReply, timeout_s=timeout_s)
-            if metadata.level < levels.UNIQUE_JOBS:
-                raise levels.not_active("unique jobs", levels.UNIQUE_JOBS)
-            timeout_s = time_left(self._shell, timeout_s, began)
         fields = as_bytes(options.get("key"), "key"), as_bytes(value, "value"), with_current_trace(headers) or []
         for _ in range(NAME_ATTEMPTS):
             partition, reply = await send_once(

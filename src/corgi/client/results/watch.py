@@ -13,14 +13,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.job_results import UNFINISHED
 from corgi.client.core.backoff import Backoff
 from corgi.client.results.ids import ANY_PARTITION, JobAddress
 from corgi.client.transport.requests import ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
+from corgi.wire.messages import TopicInfo
 from corgi.wire.outcome_messages import JOBS_MAX, NO_PROGRESS, AwaitJobs, AwaitJobsReply, JobQuery, JobReport
 
 POLL_S = 10.0  # it bounds how long an isolated leader can hide an ending
@@ -85,13 +84,6 @@ async def ask_about(
     return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted") for index in range(len(queries))]))
 
 
-async def has_outbox_jobs(shell: Shell, topic: str) -> bool:
-    """Return whether the cluster's feature level allows jobs from an outbox."""
-    if shell.core.routing.level >= levels.OUTBOX_JOBS:
-        return True
-    return (await ask_for(shell, Metadata((topic,)), MetadataReply)).level >= levels.OUTBOX_JOBS
-
-
 async def _topic_info(shell: Shell, topic: str, *, cached: bool) -> TopicInfo | None:
     try:
         return (await route_of(shell, topic)).info if cached else await info_of(shell, topic)
@@ -148,7 +140,7 @@ class JobWatch:
         """Ask every partition. One that fails matters only if no other has the job."""
         self.shell.check_loop()
         info = await _topic_info(self.shell, address.topic, cached=True)
-        if info is None or not await has_outbox_jobs(self.shell, address.topic):
+        if info is None:
             return None
         answers: list[asyncio.Future[Report]] = [self.shell.loop.create_future() for _ in info.groups]
         for partition, answer in enumerate(answers):

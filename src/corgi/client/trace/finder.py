@@ -143,13 +143,7 @@ def requests_for(
 
 async def ask_leader(shell: Shell, route: TopicRoute, partition: int, request: WireMessage, kind: type[R]) -> R:
     """Send a search or trace request to the leader of a partition."""
-    try:
-        return await ask_for(shell, request, kind, group=int(route.groups[partition]))
-    except CorgiError as error:
-        if error.code != "unsupported-version":
-            raise
-        text = f"the leader of {route.name} partition {partition} runs a release before 0.3.0 and cannot trace"
-        raise CorgiError(error.code, text, hint="upgrade the nodes, or trace with the 0.2.0 client") from None
+    return await ask_for(shell, request, kind, group=int(route.groups[partition]))
 
 
 def check_partition(route: TopicRoute, partition: int) -> None:

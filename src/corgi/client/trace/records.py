@@ -1,7 +1,7 @@
 """Reading `__checkpoints`, the history of all consumer groups.
 
 A client that has logged in sends ReadEvents, and gets the records that its user may see. Any other client reads the
-topic, which nodes of release 0.2.0 serve too.
+topic.
 """
 
 from __future__ import annotations

@@ -305,11 +305,7 @@ class Connection(asyncio.BufferedProtocol):
             return self._login.answered(message)
         if not isinstance(message, ErrorReply):
             raise CorgiError("malformed-frame", "the node sent an unexpected handshake")
-        error = error_from_number(message.error, message.message)
-        if self._login is not None and error.code == "unsupported-version":
-            text = "the node runs a release without logins"
-            raise CorgiError("unsupported-version", text, hint="upgrade the node, or connect without credentials")
-        raise error
+        raise error_from_number(message.error, message.message)
 
     def _handshake_timed_out(self) -> None:
         self._error = CorgiError("timeout", f"the node did not complete the handshake within {HELLO_S:.0f} s")

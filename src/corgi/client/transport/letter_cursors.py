@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.letter_topics import slices_in_use, unresolved
@@ -66,7 +65,7 @@ async def letter_route(shell: Shell, name: str, group: str) -> TopicRoute:
         return await route_of(shell, name)
     except CorgiError as error:
         label = group_label(name, group)
-        if error.code != "permission-denied" or not label or shell.core.routing.level < levels.LETTER_GROUP_LABELS:
+        if error.code != "permission-denied" or not label:
             raise
         try:
             with bookkeeping():

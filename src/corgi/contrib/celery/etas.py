@@ -12,9 +12,8 @@ import logging
 import time
 from datetime import datetime
 
-from corgi import Corgi, CorgiError
-from corgi._internal import history_of, was_run_now
-from corgi.base import levels
+from corgi import CorgiError
+from corgi._internal import was_run_now
 from corgi.base.origin_headers import TIMER
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.jobs import GROUP, lifecycle
@@ -36,17 +35,10 @@ def is_due(message: Message, eta: datetime) -> bool:
         return False
     job = lifecycle.job_id(lease)
     try:
-        if message.source.broker.client.call(lambda mq: _was_run_now(mq, job), CHECK_S):
+        if message.source.broker.client.call(lambda mq: was_run_now(mq.jobs, job, GROUP), CHECK_S):
             return True
     except CorgiError as error:
         logger.warning("the job %s waits for its ETA in this worker, where it cannot be run now: %s", job, error)
         return False
     message.postpone(min(max(eta.timestamp() - time.time(), 0), POSTPONED_S_MAX))
     return False
-
-
-async def _was_run_now(mq: Corgi, job: str) -> bool:
-    _, level = history_of(mq.topics)
-    if level < levels.STEERED_JOBS:
-        raise levels.not_active("postponing a job", levels.STEERED_JOBS)
-    return await was_run_now(mq.jobs, job, GROUP)

@@ -18,8 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
 from corgi import Corgi, CorgiError
-from corgi._internal import Draft, history_of, limits, prepared_messages_of
-from corgi.base import levels
+from corgi._internal import Draft, limits, prepared_messages_of
 from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
 from corgi.contrib.django.outbox.delays import DUE_AT
 from corgi.contrib.django.outbox.enqueuing import Outbox, is_in_transaction
@@ -217,8 +216,6 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             expiry = await self._results.headers_for(mq, ttl_s)
             status = await draft(self._results.topic, body, key=result.id, headers=expiry)
             job = await draft(topic, body, headers=headers, priority=level_of(task.priority))
-            if due_ms is not None and history_of(mq.topics)[1] < levels.STEERED_JOBS:
-                raise levels.not_active("run_after in an outbox", levels.STEERED_JOBS)
             return [status, job]
 
         async def create_topics(mq: Corgi) -> None:

@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, TopicDescription
-from corgi._internal import feature_level
-from corgi.base import levels
 from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.part_names import default_ended_topic
 from corgi.contrib.jobs.connection import is_transient
@@ -71,10 +69,7 @@ async def ensure_notices(mq: Corgi, topic: str) -> str:
         await _ensure_ended_topic(mq, name)
         return name
     name = default_ended_topic(topic)
-    if feature_level(mq.topics) < levels.NOTICE_LABELS:
-        await _alter(mq, topic, "ended_topic", name)
-        await _ensure_ended_topic(mq, name)
-    elif (await _ensure_ended_topic(mq, name, **{SOURCE_LABEL: topic})).config.get(SOURCE_LABEL) != topic:
+    if (await _ensure_ended_topic(mq, name, **{SOURCE_LABEL: topic})).config.get(SOURCE_LABEL) != topic:
         await _alter(mq, name, SOURCE_LABEL, topic)
     return name
 

@@ -60,7 +60,7 @@ class Lanes:
             task.cancel()
 
     def _unsent(self, rows: Sequence[Row]) -> dict[Hashable, list[Row]]:
-        history, _ = history_of(self._mq.topics)
+        history = history_of(self._mq.topics)
         lanes: dict[Hashable, list[Row]] = {}
         for row in rows:
             if row.message_id not in self.finished and (row.message_id, history) not in self._foreign:
@@ -99,7 +99,7 @@ class Lanes:
             del self._sending[lane]
 
     def _report_foreign(self, row: Row) -> None:
-        self._foreign.add((row.message_id, history_of(self._mq.topics)[0]))
+        self._foreign.add((row.message_id, history_of(self._mq.topics)))
         logger.error(
             "the message %s to %s was prepared in another cluster, or before this one was restored, and may be lost; "
             "its row stays in the outbox until that cluster sends it or you delete it",

@@ -47,4 +47,4 @@ async def commit(mq: Corgi, row: Row) -> bool:
 
 
 def _is_foreign(mq: Corgi, row: Row) -> bool:
-    return row.origin != history_of(mq.topics)[0]
+    return row.origin != history_of(mq.topics)

@@ -61,5 +61,5 @@ def row_for(mq: Corgi, draft: Draft, identity: str, producer: str) -> Row:
     """Return the row of a new message. The messages of a key share a lane."""
     route = draft.route
     lane = None if draft.key is None else crc32(draft.key, crc32(route.name.encode()))
-    origin, _ = history_of(mq.topics)
+    origin = history_of(mq.topics)
     return Row(f"{identity}-{uuid4().hex}", producer, origin, route.name, int(route.topic), draft.partition, lane)

@@ -115,7 +115,7 @@ class StoredOutbox:
         value: bytes | str | None,
         **options: Unpack[OutboxJobOptions],
     ) -> str:
-        """Insert a job, which is submitted if and when the transaction commits. Its relay needs feature level 9.
+        """Insert a job, which is submitted if and when the transaction commits.
 
         Args:
             transaction: The connection or the ORM session that runs the transaction.

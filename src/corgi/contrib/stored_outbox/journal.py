@@ -170,7 +170,7 @@ class Journal:
 
     async def _current(self) -> str:
         route = await prepared_messages_of(self._mq).route(self._name)
-        history, _ = history_of(self._mq.topics)
+        history = history_of(self._mq.topics)
         return sha256(f"{history} {route.topic}".encode()).hexdigest()[:32]
 
     async def _check_current(self, journal: str) -> None:

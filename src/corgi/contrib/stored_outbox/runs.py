@@ -99,7 +99,7 @@ class Runs:
         if any(row.partition_number not in (None, partition) for row in rows):
             raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
         if job_tokens(rows):
-            await check_outbox_jobs(self._mq, route)
+            check_outbox_jobs(route)
         now_ms = int(time.time() * 1000)  # after a long outage, the retention could delete an older message at once
         batch = encode_batch([(row.message_key, row.message_value, row.header_list(), now_ms) for row in rows])
         run_id = f"{self._identity}-{rows[0].token}-{run.base.offset}-{token_hex(12)}"
@@ -197,4 +197,4 @@ class Runs:
 
     @property
     def _history(self) -> str:
-        return history_of(self._mq.topics)[0]
+        return history_of(self._mq.topics)

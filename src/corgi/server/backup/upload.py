@@ -15,7 +15,6 @@ import contextlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
@@ -124,9 +123,7 @@ class Upload:
                 await cut.release()
 
     def _unavailable(self, cut: Cut) -> tuple[GroupId, ...]:
-        """Return the memory groups with topics that a cut lacks, unless the cluster cannot include any."""
-        if self._shell.core.routing.level < levels.MEMORY_CUTS:
-            return ()
+        """Return the memory groups with topics that a cut lacks."""
         return tuple(sorted(self._memory.difference([part.group for part in cut.taken.parts])))
 
     async def _copy(self, cut: Cut, earlier: list[Manifest]) -> Manifest:
@@ -250,10 +247,6 @@ class Upload:
             if error.code != "object-unavailable":
                 raise
             plan.failure = error.message
-            return []
-        if is_object(slots[0]) and not values[0] and plan.level < levels.OWNED_STORE:
-            # No loss can be declared at this level. Nodes of release 0.5.0 answer so for any object that they miss.
-            plan.failure = f"node {plan.part.node} does not find object {slots[0]:016x} in its object store"
             return []
         return values
 

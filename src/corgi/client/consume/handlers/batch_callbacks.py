@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.awaited_jobs import awaited_key, encode_awaited
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import batches_name
@@ -27,7 +27,7 @@ from corgi.base.setting_values import UNLIMITED
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.legacy_batch_polls import BatchPolls
+from corgi.client.consume.handlers.batch_pauses import BatchPauses
 from corgi.client.consume.handlers.result_runner import ResultRunner
 from corgi.client.consume.handlers.results import Results, placed
 from corgi.client.consume.handlers.runner import RunOptions
@@ -53,7 +53,7 @@ THOROUGH_S = 10.0  # between two checks of all unfinished jobs, unless the resul
 FAILED_JOB_S = 0.005  # more for each failed job, between two checks of those; this keeps their cost at 5 % of a core
 ATTEMPTS = 100  # for a callback that cannot be published: about 45 minutes
 _STATES_SUFFIX = b"/states"  # of the key of the saved outcomes
-_CHECKS = "corgi-batch-checks"  # their header with ``_Checks``, which workers of 0.7.0 ignore and omit
+_CHECKS = "corgi-batch-checks"  # their header with ``_Checks``, which those stored by release 0.7.0 lack
 _TIMES = struct.Struct(">dd")
 
 
@@ -82,7 +82,7 @@ class BatchCallbacks(ResultRunner):
         self._group = group
         self._session_ms = session_ms
         self._publisher = Publisher(shell)
-        self._polls = BatchPolls()
+        self._pauses = BatchPauses()
         self._outages = Outages()
 
     async def serve(self) -> None:
@@ -117,7 +117,7 @@ class BatchCallbacks(ResultRunner):
                 raise Rejected(error.message) from error
             if not is_outage(error):
                 raise
-            message.postpone(self._polls.pause_s(self._loop.time(), 0))
+            message.postpone(self._pauses.pause_s(self._loop.time(), 0))
             return None
 
     async def _look_up(self, message: Delivered[bytes], suffix: bytes) -> KeyRecord | None:
@@ -148,10 +148,7 @@ class BatchCallbacks(ResultRunner):
         else:
             sleep_s -= failed_age_s
         records = {_key(message, _STATES_SUFFIX): zlib.compress(states)}
-        if self._shell.core.routing.level >= levels.SLEEPING_BATCHES:
-            records[awaited_key(message.offset)] = encode_awaited(jobs.unfinished)
-        else:
-            sleep_s = min(sleep_s, self._polls.pause_s(self._loop.time(), len(states)))
+        records[awaited_key(message.offset)] = encode_awaited(jobs.unfinished)
         if thorough or states != before or jobs.has_copies:
             save = partial(self._save, message, records, checks)
             await self._outages.send(self._targets[message.topic].name, message.partition, save)
@@ -201,7 +198,7 @@ class BatchCallbacks(ResultRunner):
         """Postpone a batch whose callback was refused for now. Its jobs' outcomes may expire meanwhile."""
         with suppress(CorgiError):  # the next turn asks the jobs again
             await self._save(message, {_key(message, _STATES_SUFFIX): zlib.compress(states)}, _Checks(0.0, 0.0))
-        self._refuse(message, Postponed(self._polls.pause_s(self._loop.time(), len(states))))
+        self._refuse(message, Postponed(self._pauses.pause_s(self._loop.time(), len(states))))
 
 
 def _checks_of(message: Delivered[bytes], saved: KeyRecord | None) -> _Checks:

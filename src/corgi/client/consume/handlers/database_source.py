@@ -507,8 +507,6 @@ class DatabaseSource:
             start = Start("earliest")
         if start.kind == "offset":
             return start.number
-        if start.kind == "time":
-            unit.not_before_ms = start.number
         at = start.number if start.kind == "time" else start.kind
         return (await Topics(self._shell).offsets(unit.topic, at))[unit.partition]
 

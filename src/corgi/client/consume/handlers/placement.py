@@ -6,8 +6,8 @@ that two topics merely happen to share change the cost of the commit, and not th
 ``get`` finds a key of a compacted topic only in that key's partition. A colocated result that is stored elsewhere, as
 after the input has grown, causes a warning. It is not moved, because programs keep state for each partition that way.
 
-There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group, as it did
-before release 0.7.0: the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
+There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group:
+the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
 """
 
 from __future__ import annotations

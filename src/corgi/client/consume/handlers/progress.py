@@ -1,10 +1,9 @@
-"""Publishing the progress and the last errors of jobs. Only the latest of each job is kept, so memory is bounded."""
+"""Publishing the progress of jobs. Only the latest of each job is kept, so memory is bounded."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -46,13 +45,14 @@ class ProgressWriter:
         if len(encoded) > PROGRESS_BYTES_MAX:
             text = f"the progress has {len(encoded)} bytes as JSON; the limit is {PROGRESS_BYTES_MAX}"
             raise CorgiError("record-too-large", text, hint="report a number or a short text")
-        if job_results.token_of(message.headers) is not None:
-            self._reporting[message.held.work] = None
-        self._put(message, job_results.progress_key, encoded)
-
-    def report_error(self, message: Delivered[Any], text: str) -> None:
-        """Store the error with which a job becomes a dead letter, so that it lasts as long as a result."""
-        self._put(message, job_results.ending_key, text.encode(errors="replace")[:PROGRESS_BYTES_MAX])
+        if (token := job_results.token_of(message.headers)) is None:
+            return
+        self._reporting[message.held.work] = None
+        if message.topic in self._topics:
+            self._latest[self._topics[message.topic], message.partition, job_results.progress_key(token)] = encoded
+            if not self._is_due:
+                self._is_due = True
+                self._loop.call_soon_threadsafe(self._start)
 
     async def close(self) -> None:
         """Write what is left, for a limited time."""
@@ -63,13 +63,6 @@ class ProgressWriter:
             await asyncio.wait((self._writing,), timeout=CLOSE_S)
         finally:
             self._writing.cancel()
-
-    def _put(self, message: Delivered[Any], key_of: Callable[[bytes], bytes], value: bytes) -> None:
-        if (token := job_results.token_of(message.headers)) is not None and message.topic in self._topics:
-            self._latest[self._topics[message.topic], message.partition, key_of(token)] = value
-            if not self._is_due:
-                self._is_due = True
-                self._loop.call_soon_threadsafe(self._start)
 
     def _start(self) -> None:
         if self._writing is None or self._writing.done():

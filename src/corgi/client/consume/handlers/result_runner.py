@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import expiry_of
 from corgi.base.records import Header
@@ -19,7 +19,7 @@ from corgi.client.consume.handlers.progress import ProgressWriter
 from corgi.client.consume.handlers.results import Results
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions
 from corgi.client.consume.result_records import result_record
-from corgi.client.consume.retry_policy import Postponed, Rejected, error_text
+from corgi.client.consume.retry_policy import Rejected, error_text
 from corgi.client.consume.source import Source
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.ids import hiding_token
@@ -84,14 +84,6 @@ class ResultRunner(HandlerRunner):
         else:
             if self._source.holds(message):
                 message.held.ack_with_result(message, result)
-
-    def _fail(self, message: Delivered[Any], error: BaseException) -> None:
-        policy = self._failures.policy_of(message.topic)
-        is_last = isinstance(error, Rejected) or not policy.allows(message.attempt + 1)
-        is_stored_by_leader = self._shell.core.routing.level >= levels.LETTER_ENDINGS
-        if is_last and not (is_stored_by_leader or isinstance(error, Postponed)) and self._source.holds(message):
-            self._progress.report_error(message, error_text(error))
-        super()._fail(message, error)
 
     def _result(self, message: Delivered[Any], token: bytes, returned: Any) -> Result:
         headers: list[Header] = []

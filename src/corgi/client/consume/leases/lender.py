@@ -23,7 +23,7 @@ from corgi.base.settlements import LEASE_EXPIRED
 from corgi.client.consume.delivered import message_fields
 from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, HeldMessages, QueueMessage
 from corgi.client.consume.leases.polls import no_leader
-from corgi.client.consume.leases.receipts import RECEIVE_BYTES, Leased, Verdict, outdated_node, receipt_of
+from corgi.client.consume.leases.receipts import RECEIVE_BYTES, Leased, Verdict, receipt_of
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
@@ -161,8 +161,6 @@ class Lender:
 
     async def lend(self) -> list[Leased]:
         """Give the next messages timed leases, and return them once those are stored. Raises CorgiError."""
-        if any(partition.open and partition.work.has_outdated_leader for partition in self._partitions):
-            raise outdated_node()
         taken = self._take(REPORTED)  # the extension reports them
         errors = await self.settle(self.topic, [Verdict(one.receipt, "extend", self.terms.lease_s) for one in taken])
         if taken and errors[0] is not None and all(errors) and errors[0].code != "not-delivered":

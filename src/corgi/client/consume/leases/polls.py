@@ -1,11 +1,11 @@
-"""Polls: receiving messages with timed leases in one request to a partition's leader. They need feature level 4.
+"""Polls: receiving messages with timed leases in one request to a partition's leader.
 
 A poll has one of two policies:
 
 - That of SQS returns the messages of one partition, possibly several of each key, and can be repeated. The leader moves
   an exhausted message to the topic's ``redrive_topic``.
 - With a limit of attempts, for `mq.leases` and the HTTP API, it returns one message of each ordered key. It collects
-  them from all partitions, and passes over those whose leader does not answer. This needs feature level 5.
+  them from all partitions, and passes over those whose leader does not answer.
 
 Invariant: the messages of a cancelled poll are returned, and lose no attempt.
 """

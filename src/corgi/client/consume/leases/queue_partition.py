@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Any, Protocol, cast
 
-from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError, error_from_number, write_error
 from corgi.base.ids import Offset
 from corgi.base.settlements import Cause
@@ -405,7 +404,6 @@ class QueuePartition(HeldMessages):
             reasons=() if dead_reason is None else ((offset, dead_reason[:REASON_MAX]),), resets=self.work.resets,
             cause=Cause.CONSUMER,
         )  # fmt: skip
-        request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
         number = self.work.number
         try:
             await ask_for(
@@ -478,7 +476,6 @@ class QueuePartition(HeldMessages):
         self.commits += 1
         spec, number, term, revocations = self.work.spec, self.work.number, self.work.term, self._revocations
         request = batch.request(spec, self._worker_name(), self.work.resets, patient=not (self.watchers or self.open))
-        request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
         def answered(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
             offsets = pending.answered()

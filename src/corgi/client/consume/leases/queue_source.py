@@ -16,7 +16,6 @@ from itertools import groupby, repeat
 from operator import attrgetter
 from typing import Any, Literal, TypeVar, cast
 
-from corgi.base import levels
 from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
@@ -296,7 +295,7 @@ class QueueSource:
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
         cast("QueueMessage", message).committing = True
-        if self._needs_two_phases(message, results):
+        if any(result.group != message.held.work.spec.home for result in results):
             await self._commit_in_two_phases(message, results)
         elif await self._commit(message, results, None if failure is None else failure.error):
             message.held.advance((message,))
@@ -452,12 +451,6 @@ class QueueSource:
     async def _commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
         """Store an acknowledgement, retrying while the lease lasts. Return whether it was stored under that lease."""
         return bool(await self._while_leased(message, partial(message.held.commit, message, results, dead_reason)))
-
-    def _needs_two_phases(self, message: Delivered[Any], results: Sequence[Result]) -> bool:
-        """Older nodes would ignore the acknowledgement in a transaction, so they get the request that they refuse."""
-        home = message.held.work.spec.home
-        is_elsewhere = any(result.group != home for result in results)
-        return is_elsewhere and self._shell.core.routing.level >= levels.QUEUE_TRANSACTIONS
 
     async def _commit_in_two_phases(self, message: Delivered[Any], results: Sequence[Result]) -> None:
         """Store the results and settle the job. The acknowledgement after that frees its key at the leader."""

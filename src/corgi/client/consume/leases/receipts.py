@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from corgi.base import legacy_settlements
 from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
@@ -213,7 +212,7 @@ async def acknowledge_with_result(shell: Shell, topic: str, receipt: str, result
     target = (await result_routes(shell, [route], delivery.group))[route.name]
     if _predates_tokens(receipt):
         text = "the receipt cannot store a result, because a release before 0.7.0 issued it"
-        raise CorgiError("unsupported-version", text, hint="upgrade all gateways, and receive the job again")
+        raise CorgiError("unsupported-version", text, hint="receive the job again")
     records = (
         [] if delivery.token is None else [result_record(shell, target, delivery.partition, delivery.token, result)]
     )
@@ -236,7 +235,7 @@ def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _
     if not isinstance(verdict, Verdict):
         raise CorgiError("invalid-argument", f"a verdict must be a corgi.Verdict, not {type(verdict).__name__}")
     receipt = parse_receipt(verdict.receipt)
-    if receipt.history not in ("", shell.core.routing.history):  # nodes of release 0.4.0 do not check this
+    if receipt.history not in ("", shell.core.routing.history):
         raise foreign_receipt()
     if receipt.topic_id != route.topic or receipt.partition >= route.partitions:
         raise CorgiError("invalid-argument", f"the receipt does not belong to the topic {route.name!r}")
@@ -299,20 +298,9 @@ async def _send(
         tracebacks=tuple([(offset, traceback_in(reason)) for offset, reason in dead.items() if traceback_in(reason)]),
         retry_tracebacks=group_tracebacks([(offset, traceback_in(reason)) for offset, reason in retried.items()]),
     )
-    request = legacy_settlements.encode_request(request, shell.core.routing.level, NAME_MAX)
     payload = [part.batch for part in results]
-    try:
-        reply = await ask_for(shell, request, SettleMessagesReply, group=route.groups[first.partition], payload=payload)
-    except CorgiError as error:
-        if error.code == "invalid-argument" and (request.dead or request.extended) and first.resets == UNKNOWN_RESETS:
-            raise outdated_node() from None
-        raise
+    reply = await ask_for(shell, request, SettleMessagesReply, group=route.groups[first.partition], payload=payload)
     return [_outcome(reply, entry.receipt.offset) for entry in entries]
-
-
-def outdated_node() -> CorgiError:
-    message = "timed leases and rejecting by receipt need nodes of release 0.4.0 or later"
-    return CorgiError("unsupported-version", message, hint="upgrade the nodes before the gateways")
 
 
 def _outcome(reply: SettleMessagesReply, offset: int) -> CorgiError | None:

@@ -27,13 +27,11 @@ class Rejections:
     async def reject(self, message: QueueMessage, reason: str) -> bool:
         """Dead-letter and settle a message. Raises CorgiError if that may succeed later.
 
-        Returns False if the leader cannot do it: it runs a release before 0.4.0, or no longer stores the message.
+        Returns False if the leader cannot do it, as when it no longer stores the message.
         """
         partition: QueuePartition = message.held
         work = partition.work
         is_first_doubt = partition.begin_rejection(message.offset)  # also for a letter that the caller writes instead
-        if work.has_outdated_leader:
-            return False
         number, term = work.number, work.term
         attempts = self._policy_of(message.topic).attempts
         verdict = Verdict(str(receipt_of(message, attempts, work.resets)), "reject", None, reason)

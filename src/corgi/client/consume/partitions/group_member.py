@@ -446,7 +446,6 @@ class GroupMember:
             self._begin_later(unit, asyncio.sleep(ROUTE_RETRY_S, found))
             return
         unit.committed = (found.offset, found.ranges) if found.committed else None
-        unit.not_before_ms = found.not_before_ms
         notes = unit.notes if found.committed else unit.notes._replace(parked_end=0, parked=())
         unit.begin(found.offset, found.ranges, notes, found.suspects_end)
         if found.decided:

@@ -14,7 +14,7 @@ from corgi.base.records import read_batch
 from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
 from corgi.client.core.progress import Progress
 from corgi.client.core.slices import KeyedSlices
-from corgi.client.core.subscriber import Delivery, Start, Subscription
+from corgi.client.core.subscriber import Start, Subscription
 from corgi.client.transport.shell import Shell
 
 
@@ -91,7 +91,7 @@ class PartitionStream:
             return self._take_some(open_max)
         while self.subscription is not None and (delivery := self.subscription.take()) is not None:
             self._next = delivery.next_offset
-            messages = self._messages(self._decode(delivery), delivery.next_offset)
+            messages = self._messages(read_batch(delivery.batch, checked=True), delivery.next_offset)
             if messages:
                 return messages
         return []
@@ -105,7 +105,9 @@ class PartitionStream:
                 delivery = self.subscription.take()
                 if delivery is None:
                     break
-                self._rest.extend([one for one in self._decode(delivery) if one.offset >= delivery.wanted])
+                self._rest.extend(
+                    [one for one in read_batch(delivery.batch, checked=True) if one.offset >= delivery.wanted]
+                )
                 self._next = delivery.next_offset
             records = [self._rest.popleft() for _ in range(min(capacity, len(self._rest)))]
             position = self.position
@@ -113,12 +115,6 @@ class PartitionStream:
             if messages:  # otherwise they all belong to other slices
                 return messages
         return []
-
-    def _decode(self, delivery: Delivery) -> list[DecodedRecord]:
-        for unit in self.units.values():
-            if delivery.wanted > unit.start:  # as when the lookup has ended at a transaction marker
-                unit.not_before_ms = -1
-        return read_batch(delivery.batch, checked=True)
 
     def _messages(self, records: list[DecodedRecord], position: int) -> list[Delivered[Any]]:
         if self._slices == 1:
@@ -160,11 +156,6 @@ class PartitionStream:
         if records and records[0].offset < progress.position:
             at = progress.position
             records = [record for record in records if record.offset >= at]
-        if unit.not_before_ms >= 0:
-            first = next((i for i, one in enumerate(records) if one.timestamp >= unit.not_before_ms), len(records))
-            records = records[first:]
-            if records:
-                unit.not_before_ms = -1
         copies = (retried_for(None, one) for one in records if one.headers)
         if self.subscription is not None and (self.subscription.filter or any(copies)):
             records = self._matching(unit, records, self.subscription)

@@ -2,7 +2,7 @@
 
 This is the committed offset if there is one, and otherwise the user's ``start``. A partition that was added after the
 group started is an exception: it is read from its first message, because a group that started at "latest" must not miss
-later messages. The coordinator marks such a partition. It knows nothing of earlier owners below feature level 9, or of
+later messages. The coordinator marks such a partition. It knows nothing of owners from before release 0.9.0, or of
 a topic that did not exist at a join, so a member also judges by the state of the topic when it joined:
 
 1. A partition with a higher number than existed then is new, and so is every partition of a topic created since.
@@ -36,7 +36,6 @@ class StartOffset(NamedTuple):
     Attributes:
         committed: The offset is the committed one.
         decided: Commit it even if no message arrives, so that the next owner starts at the same place.
-        not_before_ms: Skip messages older than this, unless it is -1.
         suspects_end: The end of the partition, if a message before it may have killed the previous owner.
     """
 
@@ -44,7 +43,6 @@ class StartOffset(NamedTuple):
     ranges: tuple[Range, ...] = ()
     committed: bool = False
     decided: bool = False
-    not_before_ms: int = -1
     suspects_end: int = 0
 
 
@@ -140,9 +138,7 @@ class StartOffsets:
                     raise
                 continue
             assert isinstance(answer, ListOffsetsReply)
-            offset, found_ms = answer.partitions[0][1:]
-            not_before_ms = start.number if start.kind == "time" and found_ms >= 0 else -1
-            return StartOffset(offset, decided=True, not_before_ms=not_before_ms)
+            return StartOffset(answer.partitions[0][1], decided=True)
 
     async def _cursor(self, unit: AssignedUnit) -> CursorInfo:
         while True:

@@ -18,9 +18,7 @@ from django.apps import apps
 from django.db import connections, transaction
 
 from corgi import Corgi, CorgiError
-from corgi._internal import OutboxJobOptions, feature_level, prepared_messages_of
-from corgi.base import levels
-from corgi.contrib.django.outbox.delays import DUE_AT
+from corgi._internal import OutboxJobOptions, prepared_messages_of
 from corgi.contrib.django.outbox.search_path import check_relayed, oid_of, unpooled
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
 from corgi.contrib.jobs.results import EXPIRES_AT
@@ -140,8 +138,6 @@ class StoredOutbox:
             await creating(route, partial(self._results.create, mq, ttl_s))
             return
         await creating(route, partial(ensure_task_queue, mq, topic))
-        if feature_level(mq.topics) < levels.STEERED_JOBS and any(DUE_AT in dict(row.header_list()) for row in rows):
-            raise levels.not_active("run_after in an outbox", levels.STEERED_JOBS)
 
 
 def _ttl_s(status: Row) -> int:

@@ -72,7 +72,7 @@ async def _if_known(query: Awaitable[T]) -> T | None:
     try:
         return await query
     except CorgiError as error:
-        if error.code not in ("permission-denied", "unknown-topic", "unsupported-version"):
+        if error.code not in ("permission-denied", "unknown-topic"):
             raise
         return None
 

@@ -27,7 +27,7 @@ class Claims:
     async def take(self, session: ProviderSession, hold_s: float) -> bool:
         """Claim the renewal for this long. Return False only if the cluster says that another gateway has it.
 
-        A cluster that is down, or of an older release, must not end the session.
+        A cluster that is down must not end the session.
         """
         digest = hashlib.sha256(f"{session.access_token} {session.refresh_token}".encode(errors="replace")).digest()
         try:

@@ -1,4 +1,4 @@
-"""The pauses of open batches below feature level 8, where no leader wakes them."""
+"""The pauses of open batches after a failure, when no leader wakes them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ TURN_PAUSE_S = 0.005  # between the turns of two batches
 JOB_PAUSE_S = 0.000_01  # in addition, for each job of a batch
 
 
-class BatchPolls:
+class BatchPauses:
     """Spaces the turns of one worker's batches, so that any number of them leaves time for new ones."""
 
     def __init__(self) -> None:
