@@ -32,9 +32,22 @@ def test_http_reference_ignores_a_struct_of_the_same_name():
 
 
 def test_every_argument_has_a_description_and_a_readable_default():
-    rows = re.findall(r"^\| (`.+?`) \|(.*?)\|(.*)\|$", cli(), re.MULTILINE)
-    assert len(rows) > 100
-    assert [name for name, default, text in rows if "<" in default or not text.strip()] == []
+    rows = re.findall(r"^\| (`.+?`) \|(?:([^|]*)\|)?(.*)\|$", cli(), re.MULTILINE)
+    items = re.findall(r"^- ((?:`[^`]+`(?:, )?)+)( \(.*?\))?(:.*)?$", cli(), re.MULTILINE)
+    assert min(len(rows), len(items)) > 50
+    assert [name for name, default, text in rows + items if "<" in default or not text.strip()] == []
+
+
+def test_shared_argument_is_described_once():
+    dead_letters = cli().partition("## corgi dlq\n")[2].partition("\n## ")[0]
+    assert dead_letters.count("| `--kind` |") == 1
+    assert re.search(r"^Shared options: .*`--kind`", dead_letters.partition("### corgi dlq drop")[2], re.MULTILINE)
+
+
+def test_inherited_member_refers_to_its_description():
+    received = read("sdk").partition("### Received\n")[2].partition("\n### ")[0]
+    assert re.search(r"^As in \[Message\]\(#message\): .*`offset`", received, re.MULTILINE)
+    assert "#### Received.ack" in received
 
 
 def test_every_reference_is_generated():

@@ -4,6 +4,8 @@ import html
 import re
 from collections.abc import Iterable, Sequence
 
+LIST_ITEMS_MAX = 3  # so few definitions are a list, which needs no column titles
+
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]], *, drop_empty_columns: bool = False) -> str:
     """Return a table. The cells must be escaped already."""
@@ -12,6 +14,34 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]], *, drop_empty_co
         columns = [column for column in columns if any(column[1:])]
     titles, *body = zip(*columns, strict=True)
     return "\n".join(f"| {' | '.join(row)} |" for row in (titles, ["---"] * len(titles), *body))
+
+
+def definitions(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a table of names, their properties and, last, their descriptions. A few rows become a list."""
+    if len(rows) > LIST_ITEMS_MAX:
+        return table(header, rows, drop_empty_columns=True)
+    return "\n".join(_list_item(header, row) for row in rows)
+
+
+def _list_item(header: Sequence[str], row: Sequence[str]) -> str:
+    name, *cells, description = row
+    properties = [
+        f"default {cell}" if title == "Default" and cell != "required" else cell
+        for title, cell in zip(header[1:-1], cells, strict=True)
+        if cell
+    ]
+    term = f"{name} ({', '.join(properties)})" if properties else name
+    return f"- {term}: {description}".replace(r"\|", "|") if description else f"- {term}"
+
+
+def anchor(heading: str) -> str:
+    """Return the fragment of a link to a heading."""
+    return re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-")
+
+
+def names(items: Iterable[str]) -> str:
+    """Return names as code, separated by commas."""
+    return ", ".join(f"`{item}`" for item in items)
 
 
 def escape(text: str) -> str:

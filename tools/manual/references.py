@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Any
@@ -26,7 +27,7 @@ from corgi.server.config import NESTED, ServerConfig
 from corgi.server.config_keys import describe_keys
 from corgi.server.metric_catalog import SECTIONS
 from tools.manual.http_reference import http
-from tools.manual.markdown import escape, table
+from tools.manual.markdown import definitions, escape, names, table
 from tools.manual.sdk_reference import describe
 from tools.sdk_settings import description_of
 
@@ -46,6 +47,9 @@ INTEGRATIONS = (
 DEPRECATED: dict[str, str] = vars(integration)["_DEPRECATED"]
 KEYWORD_TYPES = {"Roles": "corgi.client.admin.users"}  # they describe keyword arguments, and are not exported
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
+ARGUMENT_COLUMNS = ("Argument", "Default", "Description")
+
+Row = tuple[str, str, str]
 
 
 def sdk() -> str:
@@ -87,43 +91,80 @@ def _path(target: Any) -> str:
 def cli() -> str:
     """Return the help of every command. Only the first name of a command or option is shown, not its aliases."""
     root = build()
-    return "\n\n".join(part for name in COMMANDS for part in _command(root[name], ["corgi", name]))
+    return "\n\n".join(filter(None, (part for name in COMMANDS for part in _family(root[name], name))))
 
 
-def _command(app: App, words: list[str]) -> Iterator[str]:
-    yield f"{'#' * len(words)} {' '.join(words)}"
-    if app.default_command is None:
-        yield escape(app.help)
-    else:
-        yield from _description(app, words)
+def _family(app: App, name: str) -> Iterator[str]:
+    """Describe a command and its subcommands. An argument that several of them share is described once."""
+    commands = list(_commands(app, ["corgi", name]))
+    counts = Counter(row for command, _ in commands for row in _rows(command))
+    repeated = [row for row, count in counts.most_common() if count > 1]
+    shared = {row[0]: row for row in reversed(repeated)}  # the most frequent meaning of each name
+    for command, words in commands:
+        yield f"{'#' * len(words)} {' '.join(words)}"
+        yield from _description(command, words, shared)
+        if command is app and shared:
+            yield "Several of these commands take:"
+            yield definitions(ARGUMENT_COLUMNS, sorted(shared.values()))
+
+
+def _commands(app: App, words: list[str]) -> Iterator[tuple[App, list[str]]]:
+    yield app, words
     for name in app:
         if not name.startswith("-") and name == app[name].name[0]:
-            yield from _command(app[name], [*words, name])
+            yield from _commands(app[name], [*words, name])
 
 
-def _description(app: App, words: list[str]) -> Iterator[str]:
+def _description(app: App, words: list[str], shared: dict[str, Row]) -> Iterator[str]:
+    if app.default_command is None:
+        yield escape(app.help)
+        return
     summary, _, details = (inspect.getdoc(app.default_command) or "").partition("\n\n")
     details = re.split(r"^(?:Parameters\n-+|Args:)$", details, flags=re.MULTILINE)[0].strip()
-    arguments = [one for one in app.assemble_argument_collection(parse_docstring=True) if one.show]
-    usage = [_usage(one) for one in arguments if one.is_positional_only() or one.required]
+    usage = [_usage(one) for one in _arguments(app) if one.is_positional_only() or one.required]
     yield escape(summary)
     yield f"```text\n{' '.join([*words, *usage])} [OPTIONS]\n\n{details}".rstrip() + "\n```"
-    if rows := [_option_row(one) for one in arguments if one.name not in COMMON_OPTIONS]:
-        yield table(("Argument", "Default", "Description"), rows)
+    keys = [one for one in _arguments(app) if _is_configuration_key(one)]
+    rows = [row for row in _rows(app) if row not in map(_option_row, keys)]
+    yield definitions(ARGUMENT_COLUMNS, [row for row in rows if row not in shared.values()])
+    if options := [row[0] for row in rows if row in shared.values() and row[0].startswith("`-")]:
+        yield f"Shared options: {', '.join(options)}."
+    if keys:
+        flags = ", ".join(_option_row(one)[0] for one in keys)
+        yield f"These options set the [configuration keys](configuration.md#keys) of the same names: {flags}."
+
+
+@cache
+def _key_descriptions() -> set[tuple[str, str]]:
+    return {(f"--{key.name.replace('_', '-')}", key.description) for key in describe_keys(ServerConfig).values()}
+
+
+def _is_configuration_key(argument: Argument) -> bool:
+    return (argument.name, argument.parameter.help) in _key_descriptions()
+
+
+def _arguments(app: App) -> list[Argument]:
+    if app.default_command is None:
+        return []
+    return [one for one in app.assemble_argument_collection(parse_docstring=True) if one.show]
+
+
+def _rows(app: App) -> list[Row]:
+    return [_option_row(one) for one in _arguments(app) if one.name not in COMMON_OPTIONS]
 
 
 def _usage(argument: Argument) -> str:
     return argument.name if argument.required else f"[{argument.name}]"
 
 
-def _option_row(argument: Argument) -> tuple[str, str, str]:
-    names = [argument.name, *(name for name in argument.names if len(name) == 2), *argument.negatives]
+def _option_row(argument: Argument) -> Row:
+    flags = [argument.name, *(name for name in argument.names if len(name) == 2), *argument.negatives]
     default = argument.field_info.default
     text = escape(argument.parameter.help or "")
     if choices := [choice for choice in argument.get_choices() or () if choice]:
-        text += " One of " + ", ".join(f"`{choice}`" for choice in choices) + "."
+        text += f" One of {names(choices)}."
     shown = "" if default in (None, "", (), inspect.Parameter.empty) or default is False else f"`{default}`"
-    return ", ".join(f"`{name}`" for name in names), "required" if argument.required else shown, text
+    return names(flags), "required" if argument.required else shown, text
 
 
 def configuration(struct: type[msgspec.Struct]) -> str:

@@ -10,23 +10,32 @@ from pathlib import Path
 import griffe
 
 import corgi
-from tools.manual.markdown import table
+from tools.manual.markdown import anchor, definitions, names, table
 
 # Private members, and those that only other parts of the SDK call.
 HIDDEN = re.compile(r"_.*|open_.*|add_each|add_run|decoded|held|join|next_batch|topic_known|verdict")
 HIDDEN_PARAMETERS = ("self", "cls", "most")  # `most` is the former name of `limit`
+PARAMETERS = ("Parameter", "Description")
 SIGNATURE_WIDTH = 100
 CONSTRUCTED = ("Codec", "Database")  # with errors, the classes whose constructors applications call
+COMMON_PARAMETERS = {  # described once, at the top of the page
+    "topic": "The topic.",
+    "group": "The consumer group.",
+    "timeout": "How long to wait for the cluster.",
+    "after": "The `next` of the previous page.",
+}
 
 
 def describe(sections: dict[str, dict[str, str]]) -> str:
     """Return the reference. ``sections`` has the import path of each object, by section and heading."""
     sources = Sources()
-    parts = []
+    common = [(f"`{name}`", text) for name, text in COMMON_PARAMETERS.items()]
+    parts = ["These parameters have the same meaning wherever a call gives them no other:", table(PARAMETERS, common)]
+    owners = _owners(sections, sources)
     for title, paths in sections.items():
         parts.append(f"## {title}")
         for name, path in paths.items():
-            parts += _entry(name, sources.find(path), sources)
+            parts += _entry(name, sources.find(path), sources, owners)
     return "\n\n".join(filter(None, parts))
 
 
@@ -63,10 +72,21 @@ class Sources:
         return self._modules[name]
 
 
-def _entry(name: str, target: griffe.Object, sources: Sources) -> Iterator[str]:
+def _owners(sections: dict[str, dict[str, str]], sources: Sources) -> dict[str, str]:
+    """Return the heading under which each member of a class is described, by the member's path.
+
+    That is the class which defines it or, if that is not public, the first class which inherits it.
+    """
+    targets = {name: sources.find(path) for paths in sections.values() for name, path in paths.items()}
+    kinds = {name: kind for name, kind in targets.items() if isinstance(kind, griffe.Class)}
+    inherited = {one.path: name for name, kind in reversed(kinds.items()) for one in sources.members(kind).values()}
+    return inherited | {f"{kind.path}.{member}": name for name, kind in kinds.items() for member in kind.members}
+
+
+def _entry(name: str, target: griffe.Object, sources: Sources, owners: dict[str, str]) -> Iterator[str]:
     yield f"### {name}"
     if isinstance(target, griffe.Class):
-        yield from _class(name, target, sources)
+        yield from _class(name, target, sources, owners)
         return
     if isinstance(target, griffe.Function):
         yield _code(_definition(target, name.rpartition(".")[2]))
@@ -75,7 +95,7 @@ def _entry(name: str, target: griffe.Object, sources: Sources) -> Iterator[str]:
     yield from _docstring(target)
 
 
-def _class(name: str, kind: griffe.Class, sources: Sources) -> Iterator[str]:
+def _class(name: str, kind: griffe.Class, sources: Sources, owners: dict[str, str]) -> Iterator[str]:
     members = sources.members(kind)
     constructor = members.get("__init__")
     if isinstance(constructor, griffe.Function) and _is_created_by_users(kind):
@@ -83,9 +103,14 @@ def _class(name: str, kind: griffe.Class, sources: Sources) -> Iterator[str]:
         yield from _docstring(constructor)
     yield from _docstring(kind)
     public = [member for member in members.values() if not HIDDEN.fullmatch(member.name)]
-    if rows := [_attribute_row(member, kind) for member in public if isinstance(member, griffe.Attribute)]:
-        yield table(("Attribute", "Type", "Default", "Description"), rows, drop_empty_columns=True)
-    for member in public:
+    for owner in dict.fromkeys(owners[member.path] for member in public):
+        if owner != name:
+            inherited = names(member.name for member in public if owners[member.path] == owner)
+            yield f"As in [{owner}](#{anchor(owner)}): {inherited}."
+    own = [member for member in public if owners[member.path] == name]
+    rows = [_attribute_row(member, kind) for member in own if isinstance(member, griffe.Attribute)]
+    yield definitions(("Attribute", "Type", "Default", "Description"), rows)
+    for member in own:
         if isinstance(member, griffe.Function):
             yield f"#### {name}.{member.name}"
             yield _code(_definition(member, member.name))
@@ -178,8 +203,9 @@ def _docstring(target: griffe.Object) -> Iterator[str]:
                 yield _prose(section.value)
             case "parameters" | "other parameters":
                 items = [item for item in section.value if item.name not in HIDDEN_PARAMETERS]
-                rows = [(f"`{item.name}`", _cell(item.description)) for item in items]
-                yield table(("Parameter", "Description"), rows)
+                texts = [(item.name, _cell(item.description)) for item in items]
+                rows = [(f"`{name}`", text) for name, text in texts if COMMON_PARAMETERS.get(name) != text]
+                yield definitions(PARAMETERS, rows)
             case "returns" | "yields" | "raises":
                 for item in section.value:
                     yield f"**{section.kind.value.title()}:** " + _cell(_with_prefix(item))
