@@ -245,7 +245,7 @@ def _start_next_job(pool):
     if not pool._waiting:
         return False
     job = pool._waiting.popleft()
-    job.context.run(pool._handler, *job.arguments).add_done_callback(finish)
+    job.context.run(job.handler, *job.arguments).add_done_callback(finish)
     return True
 
 

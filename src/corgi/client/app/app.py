@@ -21,9 +21,10 @@ from corgi.client.admin.queue_controls import QueueLimits, change_of
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import FunctionQueue
 from corgi.client.app.function import A, AsyncFunction, Execution, Function, PlainFunction, R
+from corgi.client.app.function_handler import Hooks
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox
-from corgi.client.app.runner import AppRun, Functions, Hooks
+from corgi.client.app.runner import AppRun, Functions
 from corgi.client.app.signature import Signature, scope_of
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.consume.handlers.runner import RunStatistics

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -18,7 +18,7 @@ from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
 from corgi.client.consume.handlers.batches import BatchLimits, BatchRunner
 from corgi.client.consume.handlers.quick_runner import QuickRunner
 from corgi.client.consume.handlers.result_runner import ResultRunner
-from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
+from corgi.client.consume.handlers.runner import Decode, HandlerRunner, Handlers, RunOptions, RunStatistics
 from corgi.client.consume.leases.queue_source import QueueSource, Survivors
 from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, check_queues
 from corgi.client.consume.partitions.partition_source import PartitionSource
@@ -42,7 +42,7 @@ class HandlerRun:
     def __init__(
         self,
         shell: Shell,
-        handler: Callable[..., Any],
+        handler: Handlers,
         options: ConsumeOptions,
         run_options: RunOptions,
         policy: RetryPolicy,

@@ -10,10 +10,10 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.handlers.runner import HandlerRunner, RunStatistics
+from corgi.client.consume.handlers.runner import HandlerRunner, Handlers, RunStatistics
 from corgi.client.consume.patterns import TopicSelection
 from corgi.client.consume.source import Source
 from corgi.client.core.routing import TopicRoute
@@ -44,7 +44,7 @@ class PatternRun:
         self,
         selection: TopicSelection,
         open_: Open,
-        handler: Callable[..., Any],
+        handler: Handlers,
         check: Callable[[Sequence[TopicRoute]], None],
     ) -> None:
         self._check = check

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from typing import Any
 
 from corgi.base import job_results
@@ -17,7 +17,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.progress import ProgressWriter
 from corgi.client.consume.handlers.results import Results
-from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions
+from corgi.client.consume.handlers.runner import Decode, HandlerRunner, Handlers, RunOptions
 from corgi.client.consume.result_records import result_record
 from corgi.client.consume.retry_policy import Rejected, error_text
 from corgi.client.consume.source import Source
@@ -46,7 +46,7 @@ class ResultRunner(HandlerRunner):
         self._codec = codec
         self._progress = ProgressWriter(shell, {topic: target.name for topic, target in targets.items()})
 
-    def _start(self, source: Source, handler: Callable[..., Any], stop: asyncio.Event | None) -> None:
+    def _start(self, source: Source, handler: Handlers, stop: asyncio.Event | None) -> None:
         super()._start(source, handler, stop)
         self._passes_results = self._plain_await = False
         for attempt in self._workers:
@@ -58,13 +58,13 @@ class ResultRunner(HandlerRunner):
         finally:
             await self._progress.close()
 
-    async def _call(self, attempt: Attempt, copy: Any, results: Results | None) -> object:
+    def _call(self, attempt: Attempt, copy: Any, results: Results | None) -> Awaitable[object]:
         """Skip a request that has expired while it was prefetched."""
         expires_ms = expiry_of(copy.headers) if copy.header(job_results.REQUEST) else None
         if expires_ms is not None and expires_ms <= self._shell.wall() * 1000:
-            return _NOT_STARTED
+            return _skip()
         self._hide_token(copy)
-        return await super()._call(attempt, copy, results)
+        return super()._call(attempt, copy, results)
 
     def _hide_token(self, copy: Delivered[Any]) -> None:
         copy.headers = hiding_token(copy.headers)
@@ -97,6 +97,8 @@ class ResultRunner(HandlerRunner):
         return result_record(self._shell, self._targets[message.topic], message.partition, token, value, headers)
 
     def _encode(self, message: Delivered[Any], returned: Any) -> bytes | None:
+        if self._topic_handlers:
+            return self._topic_handlers[message.topic].encode(returned)
         if returned is None:
             return None
         if self._codec is not None:
@@ -105,3 +107,7 @@ class ResultRunner(HandlerRunner):
             text = f"the result is a {type(returned).__name__}, not bytes or text"
             raise CorgiError("codec", f"{text}; run the handler with mq.topic(name).returning(type)")
         return as_bytes(returned, "job's result") or b""
+
+
+async def _skip() -> object:
+    return _NOT_STARTED

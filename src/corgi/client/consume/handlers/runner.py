@@ -16,10 +16,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from contextlib import nullcontext
 from contextvars import Context, copy_context
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar, cast
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy, location
@@ -30,7 +32,7 @@ from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate,
 from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, has_results, is_invalid_result, placed
 from corgi.client.consume.handlers.supervision import JobReport, SupervisedRun
-from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run
+from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run, future_safe
 from corgi.client.consume.lookups import in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
@@ -45,6 +47,22 @@ Decode = Callable[[Message[bytes]], Message[Any]]
 
 CANCEL_AGAIN_S = 1.0  # at shutdown, for handlers that keep running after a cancellation
 ABANDONED_S = 1.0  # at shutdown, for abandoned threads to return before their jobs go to other workers
+
+
+class TopicHandler(Protocol):
+    """The handler of one topic, in a run that has one for each. A ``timeout_s`` of 0 means no timeout."""
+
+    in_thread: bool
+    timeout_s: float
+
+    def __call__(self, attempt: Attempt, job: Delivered[Any], threads: HandlerThreads | None, /) -> Awaitable[object]:
+        """Start a job, on the event loop. A handler that is ``in_thread`` passes its work on to ``threads``."""
+
+    def encode(self, returned: object, /) -> bytes | None:
+        """Return the result to store, or None if there is no value."""
+
+
+Handlers = Callable[..., Any] | Mapping[str, TopicHandler]  # one for all topics, or one for each
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +107,7 @@ class HandlerRunner:
     """One run of a handler. Create the source with this object as its listener, then call ``run``."""
 
     _source: Source
-    _handler: Callable[..., Any]
+    _handler: Callable[..., Any]  # unless there are ``_topic_handlers``
     _task: asyncio.Task[Any]
     _context: Context  # that of the caller of ``run``; each attempt gets a copy
 
@@ -104,6 +122,7 @@ class HandlerRunner:
         self._decode = decode
         self._at_most_once = options.semantics == "at_most_once"
         self._exactly_once = options.semantics == "exactly_once"
+        self._topic_handlers: Mapping[str, TopicHandler] = {}
         self._passes_results = False
         self._plain_await = False  # the common case: a coroutine function of one argument, without a timeout
         self._threads: HandlerThreads | None = None
@@ -121,7 +140,7 @@ class HandlerRunner:
         self._fault: BaseException | None = None
         self._handled = self._failed = 0
 
-    async def run(self, source: Source, handler: Callable[..., Any], stop: asyncio.Event | None) -> RunStatistics:
+    async def run(self, source: Source, handler: Handlers, stop: asyncio.Event | None) -> RunStatistics:
         """Run until ``stop`` is set, the caller is cancelled or an error occurs, and then close the source."""
         self._start(source, handler, stop)
         watcher = self._loop.create_task(self._watch_stop())
@@ -184,7 +203,7 @@ class HandlerRunner:
                     task.cancel()
 
     def _is_in_thread(self, message: Delivered[Any]) -> bool:
-        return self._threads is not None
+        return self._topic_handlers[message.topic].in_thread if self._topic_handlers else self._threads is not None
 
     def abort(self, fault: BaseException) -> None:
         """End the run, which raises ``fault``."""
@@ -194,21 +213,25 @@ class HandlerRunner:
 
     # Start and shutdown
 
-    def _start(self, source: Source, handler: Callable[..., Any], stop: asyncio.Event | None) -> None:
+    def _start(self, source: Source, handler: Handlers, stop: asyncio.Event | None) -> None:
         options, task = self._options, asyncio.current_task()
         assert task is not None
-        self._source, self._handler, self._task = source, handler, task
+        self._source, self._task = source, task
         self._context = copy_context()
         self._context.run(in_handler.set, True)
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
-        self._passes_results = self._exactly_once and takes_results(handler)
-        self._plain_await = inspect.iscoroutinefunction(handler) and not (
-            self._passes_results or options.handler_timeout_s or self._report
-        )
+        if callable(handler):
+            self._handler = future_safe(handler) if options.threads else handler
+            self._passes_results = self._exactly_once and takes_results(handler)
+            self._plain_await = inspect.iscoroutinefunction(handler) and not (
+                self._passes_results or options.handler_timeout_s or self._report
+            )
+        else:
+            self._topic_handlers = handler
         count = min(options.concurrency, THREADS_MAX) if options.threads else options.concurrency
         if options.threads:
-            self._threads = HandlerThreads(self._loop, handler, count, daemon=self._supervised is not None)
+            self._threads = HandlerThreads(self._loop, count, daemon=self._supervised is not None)
         for _ in range(count):
             attempt = Attempt(
                 self._loop,
@@ -484,35 +507,41 @@ class HandlerRunner:
         self.abort(error)
         return error.error if isinstance(error, ExitRequest) else error
 
-    async def _call(self, attempt: Attempt, copy: object, results: Results | None) -> object:
-        """Call the handler with a copy, or with the copies of a batch, within the timeout."""
-        more = (results,) if self._passes_results else ()
+    def _call(self, attempt: Attempt, copy: Any, results: Results | None) -> Awaitable[object]:
+        """Call the handler with a copy, or with the copies of a batch."""
+        if self._topic_handlers:
+            handler = self._topic_handlers[copy.topic]
+            attempt.timeout_s = handler.timeout_s
+            call = partial(handler, attempt, copy, self._threads)
+        else:
+            call = partial(self._invoke, attempt, copy, (results,) if self._passes_results else ())
+        if self._threads is None and self._report is None and not attempt.timeout_s:
+            return call()
+        return self._within_limits(attempt, call)
+
+    async def _within_limits(self, attempt: Attempt, call: Callable[[], Awaitable[object]]) -> object:
+        """Wait for a thread, and then make the call within the timeout and report it."""
         if self._threads is not None:
             await self._threads.wait_for_thread()
-        if self._report is not None:
-            with JobReport(self._report, attempt, self._clock):
-                return await self._invoke_in_time(attempt, copy, more)
-        if not attempt.timeout_s:
-            return await self._invoke(attempt, copy, more)
-        return await self._invoke_in_time(attempt, copy, more)
-
-    async def _invoke_in_time(self, attempt: Attempt, copy: object, more: tuple[object, ...]) -> object:
-        timeout = attempt.timeout = asyncio.timeout(attempt.timeout_s or None)
-        try:
-            async with timeout:
-                return await self._invoke(attempt, copy, more)
-        except TimeoutError:
-            if timeout.expired():
-                raise CorgiError("handler-timeout") from None
-            raise
-        finally:
-            attempt.timeout = None
+        if self._report is None and not attempt.timeout_s:
+            return await call()
+        with nullcontext() if self._report is None else JobReport(self._report, attempt, self._clock):
+            timeout = attempt.timeout = asyncio.timeout(attempt.timeout_s or None)
+            try:
+                async with timeout:
+                    return await call()
+            except TimeoutError:
+                if timeout.expired():
+                    raise CorgiError("handler-timeout") from None
+                raise
+            finally:
+                attempt.timeout = None
 
     async def _invoke(self, attempt: Attempt, copy: object, more: tuple[object, ...]) -> object:
         if self._threads is None:
             returned = self._handler(copy, *more)
         else:
-            returned = await self._threads.call(attempt.timeout, self._for_thread(copy), *more)
+            returned = await self._threads.call(attempt.timeout, self._handler, self._for_thread(copy), *more)
         return await returned if returned is not None and inspect.isawaitable(returned) else returned
 
     @staticmethod

@@ -114,23 +114,26 @@ class DaemonPool(ThreadPoolExecutor):
 
 
 class _Job:
-    """One call of the handler. ``waiter`` is cancelled if the call is abandoned."""
+    """One call of a handler. ``waiter`` is cancelled if the call is abandoned."""
 
-    __slots__ = ("arguments", "context", "error", "is_done", "result", "waiter")
+    __slots__ = ("arguments", "context", "error", "handler", "is_done", "result", "waiter")
 
-    def __init__(self, waiter: asyncio.Future[None], arguments: tuple[object, ...]) -> None:
+    def __init__(
+        self, waiter: asyncio.Future[None], handler: Callable[..., Any], arguments: tuple[object, ...]
+    ) -> None:
         self.waiter = waiter
+        self.handler = handler
         self.arguments = arguments
         self.context = copy_context()
         self.is_done = False
         self.result: Any = None
         self.error: BaseException | None = None
 
-    def run(self, handler: Callable[..., Any]) -> None:
+    def run(self) -> None:
         if self.waiter.cancelled():
             return
         try:
-            self.result = self.context.run(handler, *self.arguments)
+            self.result = self.context.run(self.handler, *self.arguments)
         except BaseException as error:  # noqa: BLE001 - the caller gets it
             self.error = error
         finally:
@@ -147,7 +150,7 @@ class _Job:
 
 
 class HandlerThreads:
-    """Calls one handler in threads, which are started on demand. With ``daemon``, an exit does not wait for them.
+    """Calls handlers in threads, which are started on demand. With ``daemon``, an exit does not wait for them.
 
     Jobs and their outcomes cross between threads in bulk. One thread runs waiting jobs until none is left, and then
     wakes the event loop once. A handler may block, however, so a thread first calls a *relief*: another thread, which
@@ -156,11 +159,8 @@ class HandlerThreads:
     Invariant: while a job waits or an outcome is unreported, a relief is on its way, or a thread is between two jobs.
     """
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, handler: Callable[..., Any], concurrency: int, *, daemon: bool
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, concurrency: int, *, daemon: bool) -> None:
         self._loop = loop
-        self._handler = future_safe(handler)
         self._size = concurrency + SPARE_THREADS
         self._pool = (DaemonPool if daemon else ThreadPoolExecutor)(self._size + 1, "corgi-handler")
         self._busy = 0
@@ -189,9 +189,9 @@ class HandlerThreads:
                     self._freed.clear()
                     await self._freed.wait()
 
-    async def call(self, timeout: asyncio.Timeout | None, *arguments: object) -> Any:
-        """Run the handler in the caller's context, which carries the message's trace."""
-        job = _Job(self._loop.create_future(), arguments)
+    async def call(self, timeout: asyncio.Timeout | None, handler: Callable[..., Any], *arguments: object) -> Any:
+        """Run a ``future_safe`` handler in the caller's context, which carries the message's trace."""
+        job = _Job(self._loop.create_future(), handler, arguments)
         self._waiting.append(job)
         self._busy += 1
         try:
@@ -256,7 +256,7 @@ class HandlerThreads:
                 self._call_relief()
             except RuntimeError:
                 self._report()
-        job.run(self._handler)
+        job.run()
         self._finished.append(job)
         del job  # as in ``_Job.run``
         return True

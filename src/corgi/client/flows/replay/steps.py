@@ -24,10 +24,10 @@ class Steps:
     def __init__(
         self,
         updates: JournalUpdates,
-        job: Delivered[bytes],
         skips: Skips,
-        task: asyncio.Task[None] | None,
         step_threads: Executor,
+        job: Delivered[bytes],
+        task: asyncio.Task[None] | None,
     ) -> None:
         self.loop = updates.shell.loop
         self._step_threads = step_threads
