@@ -236,8 +236,6 @@ BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}
 BY_CODE: dict[str, ErrorKind] = {row.code: row for row in _ROWS}
 assert len(BY_NUMBER) == len(BY_CODE) == len(_ROWS)
 
-LIMITS = frozenset((69, 70, 71, 72))  # older clients that do not know these codes receive "overloaded"
-
 UNKNOWN_TOPIC = BY_CODE["unknown-topic"].number
 UNKNOWN_PARTITION = BY_CODE["unknown-partition"].number
 TOPIC_EXISTS = BY_CODE["topic-exists"].number

@@ -41,7 +41,7 @@ class JobPartition:
         new: The items of the current cycle that must wait. ``due`` has the earlier ones.
         ending: The names of the timers whose end was read, but not written.
         successors: By name, the timers and schedule changes that may end one whose message is not copied yet.
-        withheld: The kinds of items that were dropped. To get them, its whole job state has to be copied again.
+        has_withheld: Items were dropped. To get them, its whole job state has to be copied again.
         doubtful: The doubtful items. A timer or a schedule is represented by its deletion.
         has_leftovers: The copy has stand-ins or ended timers, or lacks deduplication IDs.
         next_runs: The next run of each schedule in the copy.
@@ -80,7 +80,7 @@ class JobPartition:
         self.due_at: float | None = None
         self.report_at = 0.0
         self.confirmed_end = 0
-        self.withheld: set[type] = set()
+        self.has_withheld = False
         self.doubtful: set[Item] = set()
         self.next_runs: dict[str, int] = {}
         self.has_leftovers = False
@@ -115,7 +115,7 @@ class JobPartition:
     @property
     def is_postponed(self) -> bool:
         """Whether the copy lacks items that are older than the due ones, or successors."""
-        return bool(self.withheld or self.successors)
+        return self.has_withheld or bool(self.successors)
 
     @property
     def lacks_timers(self) -> bool:
@@ -223,13 +223,15 @@ class JobPartition:
         if self.has_leftovers:
             self.start_again()
 
-    def keep_only(self, kinds: tuple[type, ...]) -> None:
-        """Withhold the due items of all other kinds. If some of these kinds were withheld before, start again."""
-        if any(issubclass(kind, kinds) for kind in self.withheld):
+    def withhold(self) -> None:
+        """Drop the due items."""
+        self.has_withheld |= bool(self.due)
+        self.due = []
+
+    def catch_up(self) -> None:
+        """Start again if items were withheld."""
+        if self.has_withheld:
             self.start_again()
-            return
-        self.withheld.update(type(item) for item in self.due if not isinstance(item, kinds))
-        self.due = [item for item in self.due if isinstance(item, kinds)]
 
     def start_again(self) -> None:
         """Copy the whole job state again in the next cycle."""

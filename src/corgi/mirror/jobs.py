@@ -49,7 +49,6 @@ PROMOTION_S = 60.0  # the same in a frozen topic, where a promotion may be readi
 RETRY_S = 1.0  # after a failure
 REFUSED_S = 5.0  # after a denial
 KEEP_JOBS = "set its min_compaction_lag_ms above the mirror's lag"
-EVERYTHING = (object,)  # all kinds of items
 META_LANE = 0  # has the list of topics
 
 
@@ -447,7 +446,7 @@ class JobCopier:
     async def _write_complete(self, writing: list[JobPartition]) -> None:
         self._incomplete_since = inf
         for one in self._partitions.values():
-            one.keep_only(EVERYTHING)
+            one.catch_up()
         unconfirmed = [one for one in self._partitions.values() if one.needs_confirmation]
         await self._write_due(list(dict.fromkeys([*writing, *unconfirmed])), self._once_copied)
         for one in self._partitions.values():
@@ -456,7 +455,10 @@ class JobCopier:
 
     async def _write_early(self, writing: list[JobPartition], cut: Cut) -> None:
         for one in writing:
-            one.keep_only(() if one in cut.behind else EVERYTHING)
+            if one in cut.behind:
+                one.withhold()
+            else:
+                one.catch_up()
         await self._write_due(writing, "missing")
 
     async def _write_due(self, partitions: list[JobPartition], results: Results) -> None:

@@ -201,5 +201,5 @@ def _known(one: KnownNode) -> Known:
     """Convert a node to a member entry in the configuration's format."""
     kafka = ",".join(f"{name}={Address(*at)}" for name, at in one.kafka.items())
     address, advertised = str(Address(*one.place)), str(Address(*one.advertised))
-    name = {"name": one.name} if one.name else {}  # release 0.2.0 refuses the key
+    name = {"name": one.name} if one.name else {}
     return {"node": one.node, "address": address, "advertised": advertised, "label": one.label, "kafka": kafka, **name}

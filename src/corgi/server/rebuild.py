@@ -23,7 +23,6 @@ from corgi.server.backup.salvage import Salvage, SalvagedGroup
 from corgi.server.backup.survivor import Survivor
 from corgi.server.config import ServerConfig
 from corgi.server.runtime.folder import holds_node, lock_folder
-from corgi.server.runtime.founding import is_earlier_release
 from corgi.server.runtime.peer_end import PeerEvents
 from corgi.server.runtime.peers import Peers
 from corgi.server.runtime.tls import NodeTls
@@ -106,7 +105,7 @@ def _check_stopped(config: ServerConfig, survivor: NodeOptions, view: View) -> N
         answer = await peers.dialer.ask(peer, addresses[peer])
         await peers.close()
         if isinstance(answer, CorgiError):
-            return is_earlier_release(answer)
+            return answer.code == "unsupported-version"  # a node of another release does not tell
         return answer.founding is not None and not (answer.founding.incarnation is None or answer.founding.recovering)
 
     async def running() -> list[NodeId]:

@@ -17,8 +17,6 @@ from functools import partial
 from itertools import chain
 from typing import Any, Protocol
 
-from corgi.base import levels
-from corgi.base.address import Address
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation
 from corgi.broker.node.node import Node
@@ -30,7 +28,7 @@ from corgi.server.kafka_listeners import parse_listeners
 from corgi.server.machine_watch import watching_machine
 from corgi.server.memory_watch import watching_memory
 from corgi.server.notify import Notifier
-from corgi.server.reachability import alone, majority_listens, was_removed
+from corgi.server.reachability import alone, majority_listens
 from corgi.server.runtime import platform
 from corgi.server.runtime.collector import Collector
 from corgi.server.runtime.disk import DiskOptions
@@ -256,16 +254,6 @@ class _NodeProcess:
             await asyncio.sleep(REMOVED_S)
             view = node.meta.nodes.view
             if driver.peers.removed or (own <= view.highest and own not in view.nodes):
-                break
-            if self._folder.level != levels.REPLICA_SETS or any(link.data for link in driver.peers.statistics()):
-                continue  # at later levels the members report the removal, and may require a login
-            if not driver.peers.gate.found.is_set():
-                continue  # it has never been a member; the others may not list it yet
-            if driver.tls.options.dials:
-                continue  # was_removed does not use TLS; the members report the removal instead
-            known = {peer: Address(one.host, one.port) for peer, one in view.nodes.items()}
-            others = [address for peer, address in (known | peer_addresses(self._config)).items() if peer != own]
-            if others and await was_removed(own, self._folder.cluster, others):
                 break
         if self._supervisor is not None and not self._supervisor.removed():
             return

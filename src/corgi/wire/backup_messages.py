@@ -18,7 +18,7 @@ READ_SLOTS_MAX = 1024
 class TakeCut(WireRequest, frozen=True, array_like=True, gc=False):
     """Takes a consistent cut of all durable Paxos groups. Each attempt pauses writes for at most ``pause_ms``.
 
-    With ``memory``, the cut also has the memory groups that have topics and are available (level 9).
+    With ``memory``, the cut also has the memory groups that have topics and are available.
     """
 
     TYPE: ClassVar[int] = 48

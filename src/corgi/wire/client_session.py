@@ -17,14 +17,18 @@ from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.wire.catalog import REPLIES, REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import SHORT_TYPE_MAX, encode_frame
-from corgi.wire.messages import NATIVE_VERSION, ErrorReply, Hello, HelloReply, WireMessage
+from corgi.wire.messages import NATIVE_VERSION, NATIVE_VERSION_MIN, ErrorReply, Hello, HelloReply, WireMessage
 from corgi.wire.outbox import Outbox
 from corgi.wire.receiver import Receiver, Scratch
+from corgi.wire.session import is_outdated_node
 
-VERSION_MIN = 1
 CORRELATION_MAX = 2**32 - 1
 _REPLIES = Codec(REPLIES)
-_UNKNOWN_TYPE = re.compile(r"frame type (\d{1,3}) is not known here|unknown frame type (\d{1,5})")  # up to 0.2.0; later
+_UNKNOWN_TYPE = re.compile(r"unknown frame type (\d{1,5})")
+OUTDATED_NODE = (
+    "the node runs a release before 0.9.0, which this client does not support; "
+    "upgrade the nodes first, or use the client of their release"
+)
 
 
 class Answer(NamedTuple):
@@ -54,7 +58,7 @@ class CallerSession:
 
     def hello(self, software: str = "", cluster: str = "") -> int:
         """Queue the handshake. ``cluster`` is the expected cluster id in hex, or empty for any."""
-        return self.request(Hello(VERSION_MIN, NATIVE_VERSION, software, cluster))
+        return self.request(Hello(NATIVE_VERSION_MIN, NATIVE_VERSION, software, cluster))
 
     def request(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> int:
         """Queue a request and return its correlation id, which is never 0."""
@@ -106,11 +110,13 @@ class CallerSession:
         return self._failure or self._receiver.failure
 
     def _explained(self, reply: ErrorReply, correlation: int) -> ErrorReply:
-        """Name the request that an older node refused. The node knows only its frame type."""
+        """Add the remedy to an older node's refusal of the handshake, or of a request that it does not know."""
+        if is_outdated_node(reply, NATIVE_VERSION_MIN):
+            return replace(reply, message=OUTDATED_NODE)
         unknown = _UNKNOWN_TYPE.fullmatch(reply.message)
         if unknown is None or self.greeting is None:
             return reply
-        request = REQUESTS.get(self._extended.get(correlation) or int(unknown[1] or unknown[2]))
+        request = REQUESTS.get(self._extended.get(correlation) or int(unknown[1]))
         if request is None:
             return reply
         node = self.greeting.node

@@ -25,8 +25,8 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         dedup_id: Refuses other calls with this ID in this partition for ``window_ms``.
         due_ms: The due time of a delayed message. If it is -1, ``delay_ms`` applies, unless that is -1 too.
         timer_name: Refuses other calls with this name in this partition while the timer is pending.
-        settled_for: If set, these ``cleanup_groups`` and all undeclared groups do not get the message (level 8).
-        unique: The message is a job whose header `corgi-unique` refuses other calls until it has ended (level 9).
+        settled_for: If set, these ``cleanup_groups`` and all undeclared groups do not get the message.
+        unique: The message is a job whose header `corgi-unique` refuses other calls until it has ended.
     """
 
     TYPE: ClassVar[int] = 108
@@ -68,7 +68,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
 class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The result of the first publish: its ``offset``, or else the ``timer`` id and ``due_ms``.
 
-    ``token`` is that publish's token. It is empty if a timer's name was in use, and from releases before 0.7.0.
+    ``token`` is that publish's token. It is empty if a timer's name was in use.
     """
 
     TYPE: ClassVar[int] = 236

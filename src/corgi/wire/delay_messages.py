@@ -59,7 +59,7 @@ class CancelTimer(WireRequest, frozen=True, array_like=True, gc=False):
 
     A name can be used again, so a named timer takes two requests. One with ``find`` changes nothing and returns the
     timer's offset. The second has that ``offset``, so that a late copy of it cannot cancel a successor.
-    ``audited`` is ignored. Nodes of release 0.5.0 record only the requests that have it in the audit log.
+    ``audited`` is ignored.
     """
 
     TYPE: ClassVar[int] = 40

@@ -47,20 +47,19 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         session_ms: The silence after which its messages are redelivered.
         start: The start offset of a group with no state yet, or -1 for the log start.
         session: A name shared by one client's workers, so that they are recorded in the log once.
-        unordered: The client handles messages that are leased one by one (see Taken). Release 0.2.0 does not.
+        unordered: The client handles messages that are leased one by one (see Taken).
         delegated: Other connections settle its messages, with ``SettleMessages.holder``. The leader then reports what
             became of those in ``held``, in a Taken without batches.
         named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if the message has
             none, or is no longer held.
         sleeps: It may stop renewing its lease while it holds nothing (see ``StillWorking.asleep``).
-        withdrawn: Whether ``held`` has only messages that have started, as ``WorkEnded.revoked`` demands. Releases
-            before 0.5.0 omit it, and their messages cannot be revoked.
+        withdrawn: Whether ``held`` has only messages that have started, as ``WorkEnded.revoked`` demands.
         continuing: All jobs that it has acknowledged and still runs.
         held_unordered: Those of ``held`` that it has received in ``Taken.unordered``.
         attempts_max: If the worker dies in this attempt of a message, the leader writes the dead letter. With 0, the
             next consumer decides.
         spent: The messages that it has started and given up. The others that it returns are refunded to the rates.
-        host: The name of its machine, for operators. Releases before 0.9.0 omit it, and ``release`` too.
+        host: The name of its machine, for operators.
         declaration: That of the function which it runs. Only partition 0 needs it.
     """
 
@@ -116,8 +115,8 @@ class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The node was certain to lead in ``term`` at ``led_before_ms`` before the request arrived.
 
     ``awaited`` means that nothing is delivered until the client reports all its workers as attached (StillWorking).
-    ``resets`` is how often the consumer group has been reset. Releases before 0.4.0 omit it; they do not know
-    ``SettleMessages.dead`` and ``extended`` either. ``sleeps`` grants ``Work.sleeps``. ``cancelled`` is as in
+    ``resets`` is how often the consumer group has been reset.
+    ``sleeps`` grants ``Work.sleeps``. ``cancelled`` is as in
     WorkEnded.
     """
 
@@ -156,13 +155,13 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         patient: Nothing on the client waits for the reply, so the write may be delayed by a few tens of milliseconds.
         history: The ``history_id`` in the receipts. The request is refused if the cluster has another. Receipts of
             release 0.4.0 have none, and settle only the messages that their ``holder`` still has.
-        postponed: The offsets in ``again`` whose attempt does not count. It needs feature level 5.
+        postponed: The offsets in ``again`` whose attempt does not count.
         cause: ``Cause.CONSUMER``, or ``Cause.PURGE`` for a request that has only ``done``. None: the request is in the
-            form of ``base/legacy_settlements``, which clients send below feature level 6.
+            form of ``base/legacy_settlements``, which the SDKs of 0.9.0 and 0.10.0 may send.
         tracebacks: (offset, traceback) for the dead letters of messages in ``dead``.
         mode: A ``Mode``; it needs ``cause``. With receipts, the request names the ``holder``, and ``attempts`` has an
             entry for each message.
-        retry_tracebacks: The tracebacks of messages in ``again``. They are stored from feature level 6 on.
+        retry_tracebacks: The tracebacks of messages in ``again``.
         postponement_ids: (offset, a number above 1 that identifies this postponement) of messages in ``postponed``.
         waits: The offsets in ``postponed`` whose handlers check by themselves whether they must still wait. If the
             sender's lease has lapsed or is from an earlier leader, such a message is postponed without a delay.
@@ -250,8 +249,8 @@ class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``stored`` has the offset of each result, and ``timestamp_ms`` their common timestamp.
 
     The messages in ``refused`` are not stored. Those in ``stale`` were left alone, because their lease has ended
-    or, in a purge, because a consumer may still start them. Releases before 0.4.0 omit that field. If results are
-    refused with "checkpoint-moved", it has the messages that were settled before, from release 0.7.0.
+    or, in a purge, because a consumer may still start them. If results are
+    refused with "checkpoint-moved", it has the messages that were settled before.
     """
 
     TYPE: ClassVar[int] = 163

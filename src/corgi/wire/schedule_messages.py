@@ -89,7 +89,7 @@ class ScheduleInfo(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ChangeScheduleReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``schedule`` is the one that was put, if the node has also removed its copies in other partitions (level 8)."""
+    """``schedule`` is the one that was put."""
 
     TYPE: ClassVar[int] = 237
     error: int

@@ -6,13 +6,14 @@ framing is intact. Otherwise the connection ends with an ErrorReply with correla
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from corgi.base.command import Buffer
-from corgi.base.errors import BY_CODE, LIMITS, OVERLOADED, TOPIC_FULL, CorgiError
+from corgi.base.errors import BY_CODE, OVERLOADED, TOPIC_FULL, CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.ports import Message
@@ -22,8 +23,8 @@ from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.messages import (
     FULL_TOPICS_VERSION,
-    LIMITS_VERSION,
     NATIVE_VERSION,
+    NATIVE_VERSION_MIN,
     Credit,
     ErrorReply,
     Hello,
@@ -34,8 +35,12 @@ from corgi.wire.messages import (
 from corgi.wire.outbox import Outbox
 from corgi.wire.spool_messages import SpoolReply
 
-VERSION_MIN = 1
 MESSAGE_CHARACTERS_MAX = 1000  # limit on error messages, which may quote client input
+OUTDATED_CLIENT = (  # the remedy is in the message, because hints are not sent
+    "this SDK, command or gateway is from a release before 0.9.0, which the node does not serve; "
+    "upgrade it: pip install --upgrade corgi-mq (or corgi-client)"
+)
+_VERSIONS_REFUSED = re.compile(r"this node \w+ versions \d+ to (\d{1,9}), the other side \d+ to \d+")
 _REQUESTS = Codec(REQUESTS)
 
 
@@ -56,6 +61,12 @@ def common_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
             f"this node supports versions {ours[0]} to {ours[1]}, the other side {theirs[0]} to {theirs[1]}",
         )
     return version
+
+
+def is_outdated_node(refusal: ErrorReply, version_min: int) -> bool:
+    """Return whether a node has refused a handshake because all its protocol versions are below ``version_min``."""
+    found = _VERSIONS_REFUSED.fullmatch(refusal.message)
+    return found is not None and int(found[1]) < version_min
 
 
 def encode_error(correlation: int, error: CorgiError) -> bytes:
@@ -113,7 +124,7 @@ class ServerSession:
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         """Queue the response to request ``correlation``, or a push if it is 0."""
         if self.version < FULL_TOPICS_VERSION:
-            response = _with_known_errors(response, self.version)
+            response = _with_known_errors(response)
         size = 0
         for buffer in payload:
             size += len(buffer)
@@ -131,7 +142,9 @@ class ServerSession:
         hello = _REQUESTS.decode(frame)
         if not isinstance(hello, Hello):
             raise CorgiError("malformed-frame", "a connection starts with a Hello")
-        version = common_version((VERSION_MIN, NATIVE_VERSION), (hello.version_min, hello.version_max))
+        if hello.version_max < NATIVE_VERSION_MIN:
+            raise CorgiError("unsupported-version", OUTDATED_CLIENT)
+        version = common_version((NATIVE_VERSION_MIN, NATIVE_VERSION), (hello.version_min, hello.version_max))
         if hello.cluster and hello.cluster != self._cluster:
             raise CorgiError("wrong-cluster", f"this node belongs to cluster {self._cluster}")
         self.version = version
@@ -139,12 +152,12 @@ class ServerSession:
         self.outbox.put(encode_frame(HelloReply.TYPE, reply, frame.correlation, 0))
 
 
-def _with_known_errors(response: Message, version: int) -> Message:
-    """Replace the errors that a client of this version would take for final with "overloaded", which it retries."""
+def _with_known_errors(response: Message) -> Message:
+    """Replace "topic-full" with "overloaded"."""
+    # Until level 11: a client of release 0.9.0 or 0.10.0 would take that error for final.
     if isinstance(response, SpoolReply):
         results = [(OVERLOADED if error == TOPIC_FULL else error, *rest) for error, *rest in response.results]
         return msgspec.structs.replace(response, results=tuple(results))
-    error = getattr(response, "error", 0)
-    if error == TOPIC_FULL or (version < LIMITS_VERSION and error in LIMITS):
+    if getattr(response, "error", 0) == TOPIC_FULL:
         return msgspec.structs.replace(response, error=OVERLOADED)  # type: ignore[type-var]
     return response

@@ -88,7 +88,7 @@ class StoreAction(IntEnum):
 
 
 class ChangeStore(WireRequest, frozen=True, array_like=True, gc=False):
-    """Carries out an operator's decision about a Paxos group's objects. Since feature level 6."""
+    """Carries out an operator's decision about a Paxos group's objects."""
 
     TYPE: ClassVar[int] = 67
     group: GroupId

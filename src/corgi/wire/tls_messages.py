@@ -27,7 +27,7 @@ class DescribeTlsReply(WireMessage, frozen=True, array_like=True, gc=False):
         plaintext_peers: The nodes to which it has an unencrypted link.
         plaintext_clients: Its unencrypted client connections, on the native and Kafka ports.
         plaintext_hosts: Some of the hosts that those come from.
-        issuer_ids: A digest of the name and key of each CA in its certificate's chain. Empty before release 0.4.0.
+        issuer_ids: A digest of the name and key of each CA in its certificate's chain.
         trusted_ids: Those of the root CAs that it trusts.
         removed_names: The certificate names that belonged only to removed nodes.
     """

@@ -45,7 +45,7 @@ class InitTransactions(WireRequest, frozen=True, array_like=True, gc=False):
 class InitTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``number`` is that of the last transaction. The next one uses ``number + 1``.
 
-    The name is forgotten after ``expiry_ms`` without use. Nodes before release 0.9.0 omit that.
+    The name is forgotten after ``expiry_ms`` without use.
     """
 
     TYPE: ClassVar[int] = 151
@@ -83,7 +83,7 @@ class Checkpoint(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Acknowledgement(WireMessage, frozen=True, array_like=True, gc=False):
-    """A message of a topic with queues that a transaction acknowledges. Send it only from feature level 7.
+    """A message of a topic with queues that a transaction acknowledges.
 
     The transaction is refused with "checkpoint-moved" if the message is already settled, and with "consumer-fenced"
     unless the consumer group has been reset ``resets`` times or that is -1.
@@ -100,7 +100,7 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     """Begins transaction ``number``, or adds partitions and checkpoints to it.
 
     After the response, these partitions accept its batches and these checkpoints are locked. The transaction is aborted
-    if it is still open ``life_ms`` after it began. From feature level 8, a ``lease_ms`` above 0 shortens that time, and
+    if it is still open ``life_ms`` after it began. A ``lease_ms`` above 0 shortens that time, and
     a later request with a larger one extends it again.
     """
 

@@ -62,7 +62,7 @@ class WhoAmIReply(WireMessage, frozen=True, array_like=True, gc=False):
     token: TokenRecord | None = None
     person: str = ""
     claims: tuple[ClaimSummary, ...] = ()
-    connections_max: int = -1  # the user's quota on each node; 0 for none, and -1 from a node before 0.9.0
+    connections_max: int = -1  # the user's quota on each node; 0 for none
 
 
 class ChangeUsers(WireRequest, frozen=True, array_like=True, gc=False):

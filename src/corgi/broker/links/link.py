@@ -31,12 +31,11 @@ class Link:
     Attributes:
         budget: The bytes that are in the connection, and not yet counted by the peer.
         votes: The values of all Paxos groups that the peer has not voted for.
-        is_paced: The peer is connected, and its release reports the counts that flow control needs.
     """
 
     __slots__ = (
         "_bytes_min", "_last_end", "_number", "_peer", "_port", "_reported_at", "_small_bytes", "_trip_s", "budget",
-        "is_paced", "lanes", "reassembly", "transit", "votes",
+        "is_connected", "lanes", "reassembly", "transit", "votes",
     )  # fmt: skip
 
     def __init__(self, peer: NodeId, port: Network, options: NodeOptions) -> None:
@@ -48,11 +47,11 @@ class Link:
         self._trip_s = 0.0  # a round trip without this node's queue
         self.budget = Window(max(options.flight_bytes_max // 8, self._bytes_min), self._bytes_min, QUEUE_S)
         self.votes = vote_window(options)
-        self.reset(0.0, is_paced=False)
+        self.reset(0.0, is_connected=False)
 
-    def reset(self, now: float, *, is_paced: bool) -> None:
+    def reset(self, now: float, *, is_connected: bool) -> None:
         """Start or end a connection. The limits stay, since they belong to the path."""
-        self.is_paced = is_paced
+        self.is_connected = is_connected
         self.lanes = Lanes()
         self.transit = Transit(now)
         self.reassembly = Reassembly()
@@ -70,13 +69,13 @@ class Link:
         self._number += 1
         lane.put(group, Waiting(message, payload, self._number, self.transit.marked_at))
 
-    def send_waiting(self, *, may_split: bool) -> None:
+    def send_waiting(self) -> None:
         """Send from the lanes while the budget has capacity. Small messages alone cannot keep it full."""
         budget, lanes = self.budget, self.lanes
         budget.sent = self._port.bytes_queued(self._peer)
         while lanes and (budget.has_room or budget.completed >= self._last_end):
             lane = lanes.next_lane()
-            is_split = may_split and (budget.was_too_large or lane is lanes.copies)
+            is_split = budget.was_too_large or lane is lanes.copies
             self._send_next(lane, may_split=is_split)
             budget.sent = self._last_end = self._port.bytes_queued(self._peer)
 
@@ -95,7 +94,7 @@ class Link:
             else:
                 self._port.send(self._peer, waiting.message, waiting.payload)
 
-    def on_report(self, flow: Flow, trip_s: float, now: float, *, is_crowded: bool, may_split: bool) -> None:
+    def on_report(self, flow: Flow, trip_s: float, now: float, *, is_crowded: bool) -> None:
         """Take the counts of a heartbeat, and send the messages that now fit in the budget."""
         budget = self.budget
         queued = self._port.bytes_queued(self._peer)
@@ -108,7 +107,7 @@ class Link:
             budget.delay_s = QUEUE_S + trip_s
             self.votes.delay_s = VOTE_DELAY_S + trip_s
         if is_crowded:
-            self.send_waiting(may_split=may_split)
+            self.send_waiting()
         if now - self._reported_at > budget.delay_s:  # the report is late, which says nothing about the link
             budget.begin(now)
         else:
@@ -116,7 +115,7 @@ class Link:
         self._reported_at = now
         waiting_since = inf
         if is_crowded:
-            self.send_waiting(may_split=may_split)  # the limit may have risen
+            self.send_waiting()  # the limit may have risen
             waiting_since = self.lanes.oldest_since
         self.transit.on_report(flow, budget.sent, waiting_since, now)
 

@@ -10,18 +10,14 @@ a second, and the rest waits here, where it can be ordered:
 
 The lanes are bounded by their senders: a leader by its windows of votes (``paxos.followers``), and a node that catches
 up by its outstanding requests. A sender repeats a message only once ``is_answered`` says that it is not on the way.
-
-A peer of a release before 0.7.0 reports no counts. Its messages leave at once, and timeouts alone decide on repeats.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, NodeId
-from corgi.base.levels import Level
 from corgi.base.ports import Clock, Message, Network
 from corgi.broker.links.lanes import NO_GROUP
 from corgi.broker.links.link import Link
@@ -39,7 +35,6 @@ from corgi.core.paxos.node_messages import (
     SnapshotPart,
 )
 
-PACED_VERSION = levels.PEER_VERSIONS[levels.LINK_PARTS]  # the first peer protocol version whose heartbeats have a Flow
 COPY_FLIGHTS_MAX = 16  # waiting copies, in multiples of ``flight_bytes_max``; the peer requests dropped ones again
 
 _UNORDERED: set[type] = {Accepted, Round, Learn, ReadSlot, ReadSlots, AskSnapshot, Gossip, LinkProbe}
@@ -49,13 +44,12 @@ _COPIES: set[type] = {Learned, SlotRead, SlotsRead, SnapshotPart}
 class Links:
     """``crowded`` has the links with waiting messages. ``port`` bypasses the lanes."""
 
-    def __init__(self, port: Network, clock: Clock, options: NodeOptions, level: Callable[[], Level]) -> None:
+    def __init__(self, port: Network, clock: Clock, options: NodeOptions) -> None:
         self.port = port
         self.crowded: dict[NodeId, Link] = {}
         self.listen: Callable[[NodeId], bool] = lambda _: True  # requests heartbeats; returns whether they may come
         self._clock = clock
         self._options = options
-        self._level = level
         self._small_bytes = options.small_bytes
         self._links: dict[NodeId, Link] = {}
 
@@ -74,11 +68,11 @@ class Links:
         is_copy = type(message) in _COPIES
         lane = link.lanes.copies if is_copy else link.lanes.values
         group = getattr(message, "group", NO_GROUP)
-        if not link.is_paced or (len(payload) < self._small_bytes and group not in lane.queues):
+        if not link.is_connected or (len(payload) < self._small_bytes and group not in lane.queues):
             self.port.send(peer, message, payload)
         elif not is_copy or lane.bytes < COPY_FLIGHTS_MAX * self._options.flight_bytes_max:
             link.put(lane, group, message, payload)
-            link.send_waiting(may_split=self._level() >= levels.LINK_PARTS)
+            link.send_waiting()
             self._note_crowding(peer, link)
 
     def _note_crowding(self, peer: NodeId, link: Link) -> None:
@@ -104,30 +98,30 @@ class Links:
         Give ``group`` if the answer needs a slot in the log of that Paxos group, which the peer leads.
         """
         link = self.to(peer)
-        return not link.is_paced or link.transit.is_answered(sent_at, group) or not self.listen(peer)
+        return not link.is_connected or link.transit.is_answered(sent_at, group) or not self.listen(peer)
 
     def has_arrived(self, peer: NodeId, at: float) -> bool:
         """Return False while something that the peer had to send at this time may be on the way."""
         link = self.to(peer)
-        return not link.is_paced or at < link.transit.arrived_to or not self.listen(peer)
+        return not link.is_connected or at < link.transit.arrived_to or not self.listen(peer)
 
     def watch_output(self, peer: NodeId) -> Callable[[], bool]:
         """Like ``Network.watch_output``, for a peer that reports no counts. For others, ``is_answered`` decides."""
-        return (lambda: False) if self.to(peer).is_paced else self.port.watch_output(peer)
+        return (lambda: False) if self.to(peer).is_connected else self.port.watch_output(peer)
 
-    def connected(self, peer: NodeId, version: int) -> None:
+    def connected(self, peer: NodeId) -> None:
         self.crowded.pop(peer, None)
-        self.to(peer).reset(self._clock.now(), is_paced=version >= PACED_VERSION)
+        self.to(peer).reset(self._clock.now(), is_connected=True)
 
     def lost(self, peer: NodeId) -> None:
-        self.connected(peer, 0)
+        self.crowded.pop(peer, None)
+        self.to(peer).reset(self._clock.now(), is_connected=False)
 
     def on_report(self, peer: NodeId, flow: Flow, trip_s: float) -> bool:
         """Take the counts of a heartbeat. Return whether messages were waiting for them."""
         link = self.to(peer)
         was_crowded = peer in self.crowded
-        may_split = was_crowded and self._level() >= levels.LINK_PARTS
-        link.on_report(flow, trip_s, self._clock.now(), is_crowded=was_crowded, may_split=may_split)
+        link.on_report(flow, trip_s, self._clock.now(), is_crowded=was_crowded)
         if was_crowded:
             self._note_crowding(peer, link)
         return was_crowded

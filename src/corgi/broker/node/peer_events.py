@@ -99,14 +99,14 @@ class PeerEvents:
             return  # it has just been removed
         self._heartbeats.active()
         self._ctx.incarnations[peer] = incarnation
-        self._ctx.network.connected(peer, version)
+        self._ctx.network.connected(peer)
         self._detector.connected(peer)
         self._membership.announcements.send_to(peer)
         self._election.gossip.peer_connected(peer)
         self._recovery.identity.peer_connected(peer)
-        self._storage.repairs.peer_connected(peer, version)
+        self._storage.repairs.peer_connected(peer)
         self._membership.levels.peer_connected(peer, version)
-        self._services.queries.peer_connected(peer, version)
+        self._services.queries.peer_connected(peer)
         self._recovery.installs.peer_connected(peer)
         self._membership.loads.peer_connected(peer)
         users = self._services.users

@@ -43,7 +43,7 @@ class NodeContext:
         self.dates_values = True  # false before the node's first date, so that no estimate moves log time
         self.random = random
         self.wal = wal
-        self.network = Links(network, clock, options, lambda: self.recorded_level)
+        self.network = Links(network, clock, options)
         self.unsynced = UnsyncedRecords(wal, clock.now())
         self.meta = meta
         self.groups: list[Group] = []

@@ -92,9 +92,9 @@ class Lag:
 
     @property
     def has_started(self) -> bool:
-        """Whether the first pass has ended, or no peer that could report is connected."""
+        """Whether the first pass has ended, or no peer is connected."""
         links = self._ctx.network
-        return self._has_passed or not any(links.to(peer).is_paced for peer in self._detector.neighbours)
+        return self._has_passed or not any(links.to(peer).is_connected for peer in self._detector.neighbours)
 
     def bytes_of(self, peer: NodeId, view: PeerView, own_version: int, now: float) -> int:
         """Return the bytes that a peer lacks, or UNKNOWN. ``own_version`` is that of this node's heartbeat entries."""

@@ -43,7 +43,6 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline
 from corgi.core.paxos.node_messages import Answer, Question
 
-SINCE_VERSION = 4  # the first peer protocol version with queries
 ASKED_MAX = 1_024  # concurrent queries per client
 SENT_MAX = 20_000  # unanswered queries to peers
 COUNT_BITS = 16  # the low bits of a query's number; the others are the node's boot number
@@ -172,13 +171,13 @@ class _Sent:
 class Queries(Service):
     """All pending queries of this node."""
 
-    __slots__ = ("_able", "_answers", "_by_client", "_check_at", "_host", "_number", "_send", "_sent")
+    __slots__ = ("_answers", "_by_client", "_check_at", "_connected", "_host", "_number", "_send", "_sent")
 
     def __init__(self, host: ServiceHost, send: Send, answers: Answers) -> None:
         self._host = host
         self._send = send
         self._answers = answers
-        self._able: set[NodeId] = set()  # connected peers that support queries
+        self._connected: set[NodeId] = set()
         self._by_client: dict[ClientSession, dict[PendingQuery, None]] = {}
         self._sent: dict[int, _Sent] = {}
         self._number = host.options.boot << COUNT_BITS  # answers to a previous process may still arrive
@@ -291,13 +290,13 @@ class Queries(Service):
         """Return the peer to ask, or 0 if the query must run locally or wait."""
         replica = self._host.groups[group].replica
         leader = replica.route()
-        if leader in self._able and leader == replica.leader:
+        if leader in self._connected and leader == replica.leader:
             return leader
         if self._host.groups[group].is_serving:
             return NodeId(0)
         replicas = replicas_of(self._host.groups[group])
         others = sorted(replicas, key=lambda node: node == replica.leader)  # the leader may be down
-        return next((node for node in others if node in self._able), NodeId(0))
+        return next((node for node in others if node in self._connected), NodeId(0))
 
     def _read(self, one: _Sent) -> None:
         """Run the query locally if the group is hosted here; otherwise wait for a leader."""
@@ -356,15 +355,11 @@ class Queries(Service):
 
     # -- events and timers ---------------------------------------------------------------------------------------------
 
-    def peer_connected(self, peer: NodeId, version: int) -> None:
-        """Record whether a peer supports queries. ``version`` is the negotiated protocol version."""
-        if version >= SINCE_VERSION:
-            self._able.add(peer)
-        else:
-            self._able.discard(peer)
+    def peer_connected(self, peer: NodeId) -> None:
+        self._connected.add(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
-        self._able.discard(peer)
+        self._connected.discard(peer)
         for one in [one for one in self._sent.values() if one.peer == peer]:
             self._again(one)
 
@@ -425,6 +420,6 @@ class Queries(Service):
         one.refusals += 1
         if one.asking.over:
             return
-        is_redirected = leader in self._able and leader != one.peer and one.refusals < REFUSALS_MAX
+        is_redirected = leader in self._connected and leader != one.peer and one.refusals < REFUSALS_MAX
         attempt = partial(self._send_to, leader) if is_redirected else self._read
         self._host.scopes.call_as(one.asking.owner, attempt, one)

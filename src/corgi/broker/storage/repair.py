@@ -56,7 +56,6 @@ REQUEST_BYTES = 256 * KIB  # per reply, so that processing it does not block the
 READS_MAX = 64  # concurrent reads for peers; further requests are dropped, and the peer retries
 ASK_RETRY_S = 0.5  # timeout of a request
 BUSY_RETRY_S = 5.0  # timeout while the peer answers other requests: on a slow link, replies queue up
-READ_SLOTS_VERSION = 2  # the first peer protocol version with ReadSlots
 LOST_RETRY_S = 5.0  # a peer that was down may have the value
 PATIENCE_S = 2.0  # after this, waiting readers get a retryable error
 CHOSEN = Ballot(0)  # in a reply: the value is the slot's chosen one, not just a vote
@@ -116,7 +115,6 @@ class Repairs:
         self._resting: dict[_Key, _MissingValue] = {}  # no peer to ask at present
         self._serving = 0
         self._answered = dict.fromkeys(self._peers, 0.0)  # when each peer answered last
-        self._batching: set[NodeId] = set()  # peers that support ReadSlots
         self._notes = 0
 
     def add_peer(self, peer: NodeId) -> None:
@@ -210,12 +208,8 @@ class Repairs:
                 self._ctx.later(partial(self._fail_waiters, key, want))
         self._ctx.wake_at(self._ctx.clock.now())
 
-    def peer_connected(self, peer: NodeId, version: int) -> None:
+    def peer_connected(self, peer: NodeId) -> None:
         """Retry the idle repairs, because the new peer may have their values."""
-        if version >= READ_SLOTS_VERSION:
-            self._batching.add(peer)
-        else:
-            self._batching.discard(peer)
         for key, want in list(self._resting.items()):
             if want.lost:
                 want.denied.clear()
@@ -407,8 +401,7 @@ class Repairs:
         at = 0
         while at < len(slots):
             size, first = 0, at
-            limit = REQUEST_VALUES_MAX if peer in self._batching else 1
-            while at < len(slots) and at - first < limit and size < REQUEST_BYTES:
+            while at < len(slots) and at - first < REQUEST_VALUES_MAX and size < REQUEST_BYTES:
                 size += self._asking[_Key(group, slots[at])].length
                 at += 1
             asked = tuple(slots[first:at])

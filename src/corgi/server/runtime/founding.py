@@ -12,7 +12,6 @@ from corgi.base.ids import NodeId
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.core.paxos.founding import Founding
 from corgi.core.paxos.node_messages import PeerHello
-from corgi.server.runtime.handshake import FOUND
 
 POLL_MIN_S = 0.02
 POLL_MAX_S = 0.5  # a peer that starts later contacts this node itself
@@ -89,9 +88,7 @@ class FoundingDriver:
             changed = self._changed
             error = await ask(peer)
             try:
-                if error is not None and is_earlier_release(error):
-                    self._hear(peer, b"", EARLIER_RELEASE)
-                elif error is not None:
+                if error is not None:
                     verb = "is not reachable" if error.code == "unreachable" else "cannot take part"
                     self.founding.missed(peer, f"{verb} ({error.message})")
                 self._step(self.founding.advance)
@@ -115,8 +112,3 @@ _WAITING = {
     "bootstrap": "waiting for a majority of the members to found the cluster",
     "rejoin": "waiting for a member that has this cluster's data",
 }
-
-
-def is_earlier_release(error: CorgiError) -> bool:
-    """Return whether a member of a release before 0.4.0 refused the poll. It checks the purpose last."""
-    return error.code == "malformed-frame" and repr(FOUND) in error.message

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.levels import Level
 from corgi.broker.options import NodeOptions
-from corgi.core.paxos.catalog import PEER_VERSION
+from corgi.core.paxos.catalog import PEER_VERSION, PEER_VERSION_MIN
 from corgi.core.paxos.node_messages import PeerHello
 from corgi.wire.session import common_version
 
@@ -30,10 +28,9 @@ def make_hello(
     founding: FoundingState = EARLIER_RELEASE,
 ) -> PeerHello:
     """Return this node's first frame on a connection for ``purpose``, at feature level ``level``."""
-    if purpose == FOUND:
-        level = levels.FIRST  # an earlier release then checks the cluster and its members before it refuses
-    hello = PeerHello(
-        levels.PEER_VERSIONS[level],
+    own = options.node
+    return PeerHello(
+        _version_min(level, purpose),
         PEER_VERSION,
         options.cluster,
         options.node,
@@ -44,12 +41,25 @@ def make_hello(
         options.memory_groups,
         target,
         founding=None if founding.incarnation == EARLIER_RELEASE.incarnation and purpose != FOUND else founding,
+        advertised=options.addresses.get(own),
+        kafka={name: addresses[own] for name, addresses in options.kafka.items() if own in addresses},
     )
-    if level < levels.ADVERTISED_ADDRESSES:
-        return hello
-    own = options.node
-    kafka = {name: addresses[own] for name, addresses in options.kafka.items() if own in addresses}
-    return replace(hello, advertised=options.addresses.get(own), kafka=kafka)
+
+
+def _version_min(level: Level, purpose: str) -> int:
+    """Return the protocol version that a node requires of its peers."""
+    if purpose == FOUND:  # an empty disk is at the newest level, but may belong to a cluster at an earlier one
+        return PEER_VERSION_MIN
+    return max(PEER_VERSION_MIN, levels.PEER_VERSIONS[level])
+
+
+def outdated_node(node: int | None) -> CorgiError:
+    """Return the error about a peer of an unsupported release. Both nodes log its message, so that has the remedy."""
+    return CorgiError(
+        "unsupported-version",
+        f"node {node} runs a release before 0.9.0, which cannot link to 0.11.0 or later; stop all nodes "
+        "and start them with the new release, or first roll the cluster to 0.9.0 and run: corgi cluster level --raise",
+    )
 
 
 def check_hello(
@@ -66,9 +76,9 @@ def check_hello(
     "invalid-configuration" if the peer is not a member, is not the expected node, is this node, or has a different
     number of groups.
     """
-    if hello.purpose == FOUND:  # an empty disk is at the newest level, but may belong to a cluster at an earlier one
-        level = min(level, levels.CLUSTER_INCARNATIONS)
-    version = common_version((levels.PEER_VERSIONS[level], PEER_VERSION), (hello.version_min, hello.version_max))
+    if hello.version_max < PEER_VERSION_MIN:
+        raise outdated_node(hello.node)
+    version = common_version((_version_min(level, hello.purpose), PEER_VERSION), (hello.version_min, hello.version_max))
     if hello.cluster != options.cluster:
         raise CorgiError(
             "wrong-cluster",

@@ -1,6 +1,6 @@
 """Dialling the other nodes, and the addresses at which they may be.
 
-The node with the lower id dials, so reconnecting needs no coordination. From feature level 2 on, a node that is not
+The node with the lower id dials, so reconnecting needs no coordination. A node that is not
 dialled asks for it with a knock, since the other node may have been down when it joined. A node without an incarnation
 (``paxos.founding``) dials only to ask its peers for theirs.
 
@@ -16,7 +16,6 @@ import random
 from collections.abc import Mapping
 from typing import Protocol
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.client.transport.dialing import Connector, hand_to_loop
@@ -110,7 +109,7 @@ class PeerDialer:
     def knock_if_unlinked(self) -> None:
         """Knock at each node that should have dialled this one and has not."""
         own = self._peers.options.node
-        if self._peers.level < levels.REPLICA_SETS or own not in self._addresses or not self._peers.gate.found.is_set():
+        if own not in self._addresses or not self._peers.gate.found.is_set():
             return
         for peer in self._peers.options.members:
             should_have_dialled = peer < own and not self._peers.has_data_link(peer)

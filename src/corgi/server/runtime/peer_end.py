@@ -21,7 +21,6 @@ from typing import Protocol
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId
@@ -31,17 +30,17 @@ from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
-from corgi.core.paxos.catalog import PEER_TYPES
+from corgi.core.paxos.catalog import PEER_TYPES, PEER_VERSION_MIN
 from corgi.core.paxos.messages import Accept, Accepted, PeerMessage, Round
 from corgi.core.paxos.node_messages import Heartbeat, Knock, PeerHello
 from corgi.server.runtime.connection import FrameConnection
 from corgi.server.runtime.founding import FoundingDriver
-from corgi.server.runtime.handshake import FOUND, KNOCK, check_hello
+from corgi.server.runtime.handshake import FOUND, KNOCK, check_hello, outdated_node
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.messages import ErrorReply, Ping, Pong
 from corgi.wire.receiver import Receiver
-from corgi.wire.session import encode_error
+from corgi.wire.session import encode_error, is_outdated_node
 
 OUTPUT_MAX = 2**62  # effectively unlimited: a peer that reads is never disconnected
 EAGER_BYTES = 4 * MIB  # a peer's frame is allocated in full up to this size
@@ -253,7 +252,7 @@ class PeerEnd:
         try:
             self._peers.gate.founding.check_link(message.node, message.founding or EARLIER_RELEASE)
         except CorgiError:
-            if not dialled and message.version_max >= levels.PEER_VERSIONS[levels.CLUSTER_INCARNATIONS]:
+            if not dialled:
                 self.put(self._peers.hello(message.purpose))
             raise
 
@@ -279,6 +278,8 @@ class PeerEnd:
     def _on_refusal(self, reply: ErrorReply) -> None:
         """Handle a refusal from the peer, which then closes the connection."""
         error = error_from_number(reply.error, reply.message)
+        if is_outdated_node(reply, PEER_VERSION_MIN):
+            error = outdated_node(self.peer)
         self._peers.refused(self, error, by_other=True)
         self.connection.abort()
         if error.code == "node-id-in-use" and self.hello is None:

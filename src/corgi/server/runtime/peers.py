@@ -25,7 +25,7 @@ from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.core.paxos.founding import Founding
-from corgi.core.paxos.node_messages import Gossip, Heartbeat, PeerHello, before_level_8
+from corgi.core.paxos.node_messages import Gossip, Heartbeat, PeerHello
 from corgi.core.state.nodes import Nodes
 from corgi.server.runtime.connection import FrameConnection
 from corgi.server.runtime.founding import FoundingDriver
@@ -149,7 +149,7 @@ class Peers:
         """Queue a message on the heartbeat link, or drop it if the link is down."""
         end = self._beat.get(peer)
         if end is not None:
-            end.put(before_level_8(message) if isinstance(message, Heartbeat) and not message.admitted else message)
+            end.put(message)
             if type(message) is Heartbeat or (type(message) is Gossip and message.packet.kind == Kind.PING):
                 end.asked = True
 
@@ -212,7 +212,7 @@ class Peers:
         """
         if hello.cluster != self.options.cluster:
             return  # check_hello refuses it
-        if self.level >= levels.NODE_NAMES and self.names.is_removed(hello.node):
+        if self.names.is_removed(hello.node):
             raise CorgiError("node-removed", f"node {hello.node} was removed from the cluster")
         if not connection.secure:
             return
@@ -228,8 +228,6 @@ class Peers:
 
     def of_other_process(self, hello: PeerHello) -> list[PeerEnd]:
         """Return the links to a different process with the node id in ``hello``, the heartbeat link first."""
-        if self.level < levels.REPLICA_SETS:
-            return []
         links = [table[hello.node] for table in (self._beat, self._data) if hello.node in table]
         return [link for link in links if link.hello is not None and not same_process(link.hello, hello)]
 
