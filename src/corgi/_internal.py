@@ -1,7 +1,4 @@
-"""The client's internals that the gateway and the adapters use. This module is not a public API.
-
-``corgi.integration`` has deprecated aliases for some of these names, which must therefore keep working.
-"""
+"""The client's internals that the gateway and the adapters use. This module is not a public API."""
 
 from corgi.base.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies

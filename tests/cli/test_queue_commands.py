@@ -108,7 +108,7 @@ def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.Mo
     assert corgi.json("queue", "top", "inbox", "--once") == {"total": 0.0, "queues": []}
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
         mq.publish_many("inbox", [("busy", b"x")] * 20 + [("\x1b[2Jevil\nkey", b"x")] * 10 + [("quiet", b"x")])
-    found = corgi.json("queue", "top", "inbox", "--once", "--most", "2")
+    found = corgi.json("queue", "top", "inbox", "--once", "--limit", "2")
     assert [one["key"] for one in found["queues"]] == ["busy", "\x1b[2Jevil\nkey"]
     assert 0 < found["total"] <= 16
     _, out, _ = corgi("queue", "top", "inbox")
@@ -156,9 +156,9 @@ def test_missing_or_misspelled_names_are_reported(corgi: Shell) -> None:
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
         mq.publish("inbox", b"x", key="user-17")
     for words, exit_code, told in (
-        (("queue", "ls", "inbox"), Exit.USAGE, "error: --group is missing [invalid-argument]"),
-        (("queue", "ls"), Exit.USAGE, "error: TOPIC is missing [invalid-argument]"),
-        (("queue", "ls", "inbox", "--group"), Exit.USAGE, "requires an argument"),
+        (("queue", "list", "inbox"), Exit.USAGE, "error: --group is missing [invalid-argument]"),
+        (("queue", "list"), Exit.USAGE, "error: TOPIC is missing [invalid-argument]"),
+        (("queue", "list", "inbox", "--group"), Exit.USAGE, "requires an argument"),
         (("dlq", "list", "inbx", "push"), Exit.FAILURE, "did you mean 'inbox'?"),
         (("dlq", "list", "inbox", "nobody"), Exit.FAILURE, "there is no consumer group 'nobody' [unknown-group]"),
         (("trace", "inbox", "--at", "7@0"), Exit.FAILURE, "error: inbox has partitions 0 to 0, not 7"),

@@ -1,7 +1,5 @@
 """Output and exit codes of the commands for topics, and the aliases of commands."""
 
-from typing import Any
-
 import pytest
 from command_support import (
     Shell,
@@ -11,41 +9,6 @@ from command_support import (
 )
 
 from corgi.cli.exit_codes import Exit
-from corgi.cli.main import build
-
-
-@pytest.mark.parametrize("command", ["topic", "group", "tx", "node", "timer", "queue", "dlq"])
-def test_ls_is_an_alias_of_list(strict: Shell, command: str) -> None:
-    code, text, _ = strict(command, "list", "--help")
-    assert code == Exit.OK
-    assert text.startswith(f"Usage: corgi {command} list")
-    assert strict(command, "ls", "--help")[1].splitlines()[1:] == text.splitlines()[1:]
-
-
-@pytest.mark.parametrize(
-    ("words", "old", "new", "value"),
-    [
-        (["server"], "--word", "--token", ["secret"]),
-        (["node", "drain", "2"], "--stay", "--cancel", []),
-        (["trace", "t"], "--most", "--limit", ["7"]),
-        (["queue", "list", "t", "--group", "g"], "--most", "--limit", ["7"]),
-        (["timer", "list"], "--most", "--limit", ["7"]),
-        (["queue", "top", "t"], "--most", "--limit", ["7"]),
-        (["queue", "peek", "t", "k", "--group", "g"], "--most", "--limit", ["7"]),
-    ],
-)
-def test_released_flags_are_aliases_of_the_standard_ones(
-    words: list[str], old: str, new: str, value: list[str]
-) -> None:
-    def parsed(*flags: str) -> dict[str, Any]:
-        return dict(build(words[0]).parse_args([*words, *flags])[1].arguments)
-
-    assert parsed(old, *value) == parsed(new, *value) != parsed()
-
-
-def test_a_join_token_also_has_its_released_json_name(corgi: Shell) -> None:
-    invitation = corgi.json("node", "invite")
-    assert invitation["token"] == invitation["word"] != ""
 
 
 def test_cleanup_groups_are_set_by_flags(corgi: Shell) -> None:

@@ -36,7 +36,6 @@ CLASSES = {
     name: found
     for module in (corgi, integration, _internal)
     for name in module.__all__
-    if module is not integration or name not in integration._DEPRECATED
     if inspect.isclass(found := getattr(module, name)) and not is_typeddict(found) and get_origin(found) is None
 }
 VALUES = [kind for name, kind in CLASSES.items() if name not in HANDLES | NEED_A_CLIENT | HOLD_A_LEASE]

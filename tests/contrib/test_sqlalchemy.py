@@ -20,8 +20,8 @@ from tests.contrib.conftest import results
 
 import corgi
 from corgi import CorgiError
-from corgi.client.consume.database_run import HandlerFailedError, LocalUnit, StoreTroubleError
 from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.store import HandlerFailedError, LocalUnit, StoreTroubleError
 from corgi.contrib.sqlalchemy import Database
 from corgi.contrib.sqlalchemy.database import _Store
 from waiting import PATIENCE_S, eventually

@@ -111,7 +111,7 @@ def test_dramatiq_fails_a_purged_pipeline_and_an_unknown_actor(servers):
                 backend.get_result(message, block=True, timeout=PATIENCE_MS)
 
 
-def dramatiq_actor(function, url, prefix, crashes=5, **options):
+def dramatiq_actor(function, url, prefix, attempts=5, **options):
     import dramatiq
     from dramatiq.middleware import Retries
     from dramatiq.results import Results
@@ -120,7 +120,7 @@ def dramatiq_actor(function, url, prefix, crashes=5, **options):
 
     backend = CorgiBackend(url, prefix=prefix, **options)
     middleware = [Retries(min_backoff=10, max_backoff=10), Results(backend=backend)]
-    broker = CorgiBroker(url, middleware=middleware, prefix=prefix, crashes=crashes, **options)
+    broker = CorgiBroker(url, middleware=middleware, prefix=prefix, attempts=attempts, **options)
     return dramatiq.actor(function, broker=broker, store_results=True)
 
 
@@ -152,7 +152,7 @@ def test_dramatiq_results_retries_and_dead_letters(capsys):
 def test_dramatiq_fails_an_exhausted_message(servers):
     from dramatiq.results import ResultFailure
 
-    actor = dramatiq_actor(lambda: "ran", servers, "exhausted-actor", crashes=1)
+    actor = dramatiq_actor(lambda: "ran", servers, "exhausted-actor", attempts=1)
     message = actor.send()
     use_an_attempt("exhausted-actor.default")
     with dramatiq_worker(actor.broker), pytest.raises(ResultFailure, match="WorkerLostError"):
@@ -220,11 +220,11 @@ async def taskiq_worker(broker, **options):
         await broker.shutdown()
 
 
-def taskiq_broker(url, prefix, crashes=5, **options):
+def taskiq_broker(url, prefix, attempts=5, **options):
     from corgi.contrib.taskiq import CorgiBroker, CorgiResultBackend
 
     backend = CorgiResultBackend(url, prefix=prefix, **options)
-    return CorgiBroker(url, prefix=prefix, crashes=crashes, **options).with_result_backend(backend)
+    return CorgiBroker(url, prefix=prefix, attempts=attempts, **options).with_result_backend(backend)
 
 
 async def taskiq_result(sent):
@@ -246,7 +246,7 @@ async def test_taskiq_results_retries_and_dead_letters(capsys):
 
 
 async def test_taskiq_fails_an_exhausted_task(servers):
-    broker = taskiq_broker(servers, "exhausted-task", crashes=1)
+    broker = taskiq_broker(servers, "exhausted-task", attempts=1)
     sent = await broker.register_task(lambda: "ran", "task").kiq()
     await asyncio.to_thread(use_an_attempt, "exhausted-task.default")
     async with taskiq_worker(broker):
@@ -276,7 +276,7 @@ async def test_taskiq_fails_a_task_whose_middleware_always_raises(servers):
         def pre_execute(self, message):
             raise OSError("always")
 
-    broker = taskiq_broker(servers, "broken-middleware", crashes=2).with_middlewares(Failing())
+    broker = taskiq_broker(servers, "broken-middleware", attempts=2).with_middlewares(Failing())
     task = broker.register_task(lambda: "ran", "task")
     async with taskiq_worker(broker):
         assert str((await taskiq_result(await task.kiq())).error) == "always"

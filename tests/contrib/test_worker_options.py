@@ -21,7 +21,7 @@ from corgi.contrib import jobs
 from corgi.contrib import taskiq as corgi_taskiq
 from corgi.contrib.celery.endings import EndedTasks
 from corgi.contrib.jobs import endings
-from corgi.integration import ATTEMPTS_MAX, seconds
+from corgi.integration import seconds
 from waiting import eventually_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
@@ -129,18 +129,6 @@ def test_defaults(worker, session_s, servers, receivers):
 def test_options_reach_the_receivers(worker, servers, receivers):
     with worker(servers, attempts=3, session_timeout="2m"):
         check_receivers(receivers, 3, 120)
-
-
-@pytest.mark.parametrize("worker", [django_worker, dramatiq_worker, taskiq_worker])
-def test_crashes_is_an_alias_of_attempts(worker, servers, receivers):
-    with worker(servers, crashes=3, session_timeout=120):
-        check_receivers(receivers, 3, 120)
-
-
-@pytest.mark.parametrize("worker", [django_worker, dramatiq_worker, taskiq_worker])
-def test_crashes_of_none_means_no_limit(worker, servers, receivers):
-    with worker(servers, crashes=None, session_timeout=120):
-        check_receivers(receivers, ATTEMPTS_MAX, 120)
 
 
 @pytest.mark.parametrize("worker", WORKERS)

@@ -85,4 +85,3 @@ def test_references_have_only_standard_names():
     assert "most: int" not in read("sdk")
     assert "### integration.Lender" not in read("sdk")
     assert "--token" in read("cli")
-    assert "--word" not in read("cli")

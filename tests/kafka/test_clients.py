@@ -76,7 +76,7 @@ async def test_traces_name_kafkas_clients(cluster: ProcessCluster, topic: str) -
         await mq.topics.create(topic, queues=True)  # waits until the cluster reaches the required feature level
         words = {"client.id": "web-3", "enable.idempotence": True, "partitioner": "murmur2_random"}
         await asyncio.to_thread(publish_by_confluent, cluster.kafka, topic, **words)
-        while not (told := (await mq.trace(topic, most=1))[0].events[0]).by:
+        while not (told := (await mq.trace(topic, limit=1))[0].events[0]).by:
             continue  # the client name is still being replicated in another Paxos group
     assert (told.kind, told.by) == ("published", "web-3")
     assert told.node in (1, 2, 3)

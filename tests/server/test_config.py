@@ -134,7 +134,6 @@ def test_exposed_listener_needs_explicit_consent(listen: str) -> None:
         assert error.code == "invalid-configuration"
     allowed = {**LEAST, "listen": listen, "members": THREE, "listen_without_authentication": UNSAFE_PHRASE}
     assert check(allowed).listen == listen
-    assert check({**allowed, "listen_without_authentication": "yes, anybody may read and write"}).listen == listen
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7450", "[::]:7450"])

@@ -47,7 +47,7 @@ def test_a_machine_joins_and_another_one_leaves(tmp_path: Path) -> None:
         mq.publish_many("t", [b"%d" % number for number in range(600)]).raise_first()
         assert [one.node for one in mq.nodes.list()] == [1, 2, 3]
         word = mq.nodes.invite()
-        with server("--join", cluster.native, "--word", word, "--listen", place, "--data", data) as told:
+        with server("--join", cluster.native, "--token", word, "--listen", place, "--data", data) as told:
             assert told["node"] == 4
             eventually_sync(lambda: any(one.node == 4 and one.groups and not one.coming for one in mq.nodes.list()))
             with pytest.raises(CorgiError, match="join token is unknown"), connect(cluster.native) as other:

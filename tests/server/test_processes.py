@@ -64,7 +64,7 @@ def test_processes_are_started_again_replaced_and_stopped(tmp_path: Path, capsys
             os.kill(one["pid"], signal.SIGKILL)
             one = ready(machine)
             assert one["node"] == 1
-            assert [(n["node"], n["label"]) for n in command("node", "ls")] == [(1, "rack"), (2, "rack")]
+            assert [(n["node"], n["label"]) for n in command("node", "list")] == [(1, "rack"), (2, "rack")]
             assert command("cluster", "replicas", "2") == {"replicas": 2}
             assert command("cluster", "plan", "--drain", "2")["groups"][0]["goal"] == [1]
             eventually_sync(lambda: command("cluster", "plan")["nodes"][1]["groups"])
@@ -107,8 +107,8 @@ def test_all_ports_count_up_and_the_first_process_is_the_member(tmp_path: Path) 
         (("--processes", "0"), "expected 1 to 64"),
         (("--processes", "2", "--rejoin"), "corgi node replace"),
         (("--processes", "2", "--listen", "127.0.0.1:65535", "--check-config"), "the port must be"),
-        (("--join", "{own}", "--word", "w", "--node", "4"), "gets node from the cluster"),
-        (("--join", "{own}", "--word", "w", "--log-level", "loud"), "--log-level = 'loud'"),
+        (("--join", "{own}", "--token", "w", "--node", "4"), "gets node from the cluster"),
+        (("--join", "{own}", "--token", "w", "--log-level", "loud"), "--log-level = 'loud'"),
     ],
 )
 def test_invalid_setup_is_refused_before_anything_is_created(

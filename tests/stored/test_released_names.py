@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import warnings
 
 import pytest
 from tools.lock import ROOT
@@ -28,8 +27,7 @@ HIDDEN_DEFAULTS = {  # they still apply, but are no longer in the signature
 @pytest.fixture(scope="module")
 def names():
     def with_blocking_client(mq):
-        with corgi.connect_sync(mq.servers, **PATIENT) as blocking_mq, warnings.catch_warnings():
-            warnings.filterwarnings("ignore", r"corgi\.integration\.\w+ is deprecated")
+        with corgi.connect_sync(mq.servers, **PATIENT) as blocking_mq:
             return interface.describe(mq, blocking_mq)
 
     async def describe():
@@ -48,7 +46,7 @@ def test_released_names_remain(release, names):
 
 def test_integration_gains_no_names():
     released = re.findall(r"sdk corgi\.integration\.(\w+)", " ".join(recorded_names("0.4.0")))
-    assert set(integration.__all__) == set(released)
+    assert set(integration.__all__) <= set(released)
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,6 @@ INTEGRATIONS = (
     "corgi.contrib.otel.traced",
     "corgi.contrib.otel.trace_headers",
 )
-DEPRECATED: dict[str, str] = vars(integration)["_DEPRECATED"]
 KEYWORD_TYPES = {"Roles": "corgi.client.admin.users"}  # they describe keyword arguments, and are not exported
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
 ARGUMENT_COLUMNS = ("Argument", "Default", "Description")
@@ -54,14 +53,11 @@ Row = tuple[str, str, str]
 
 def sdk() -> str:
     """Return a section for each public name."""
-    rows = [(f"`integration.{name}`", escape(advice)) for name, advice in DEPRECATED.items()]
-    note = "These names keep working, and give a `DeprecationWarning`."
-    return "\n\n".join([describe(sdk_sections()), "## Deprecated names", note, table(("Name", "Instead"), rows)])
+    return describe(sdk_sections())
 
 
 def sdk_sections() -> dict[str, dict[str, str]]:
     """Return the import path of each public object, by section and heading."""
-    current = [name for name in integration.__all__ if name not in DEPRECATED]
     modules = vars(corgi)["_WHERE"] | KEYWORD_TYPES
     others = sorted({*corgi.__all__, *KEYWORD_TYPES} - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
     return {
@@ -70,7 +66,7 @@ def sdk_sections() -> dict[str, dict[str, str]]:
         "Administration": {f"mq.{name}": _path(kind) for name, kind in client_attributes().items()},
         "Types": {name: f"{modules[name]}.{name}" for name in others},
         "Integrations": {path: path for path in INTEGRATIONS},
-        "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in current},
+        "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in integration.__all__},
     }
 
 
@@ -89,7 +85,7 @@ def _path(target: Any) -> str:
 
 @cache
 def cli() -> str:
-    """Return the help of every command. Only the first name of a command or option is shown, not its aliases."""
+    """Return the help of every command."""
     root = build()
     return "\n\n".join(filter(None, (part for name in COMMANDS for part in _family(root[name], name))))
 

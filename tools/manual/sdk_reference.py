@@ -14,7 +14,7 @@ from tools.manual.markdown import anchor, definitions, names, table
 
 # Private members, and those that only other parts of the SDK call.
 HIDDEN = re.compile(r"_.*|open_.*|add_each|add_run|decoded|held|join|next_batch|topic_known|verdict")
-HIDDEN_PARAMETERS = ("self", "cls", "most")  # `most` is the former name of `limit`
+HIDDEN_PARAMETERS = ("self", "cls")
 PARAMETERS = ("Parameter", "Description")
 SIGNATURE_WIDTH = 100
 CONSTRUCTED = ("Codec", "Database")  # with errors, the classes whose constructors applications call

@@ -148,7 +148,7 @@ _ROWS: tuple[ErrorKind, ...] = (
               "raise the concurrency of each consumer, or use several groups"),
     ErrorKind(72, "too-many-subscriptions", True, "The connection has reached its limit of subscriptions (each partition counts as one).",
               "close unused subscriptions, or spread them over several clients"),
-    ErrorKind(73, "timer-over", False, "The delayed message was already published, or its timer was cancelled more than a minute ago.", "list the pending timers: corgi timer ls"),
+    ErrorKind(73, "timer-over", False, "The delayed message was already published, or its timer was cancelled more than a minute ago.", "list the pending timers: corgi timer list"),
     ErrorKind(74, "member-epoch-over", True, "The consumer's member epoch is stale: its assignment has changed.", "Kafka clients pick up the new assignment automatically"),
     ErrorKind(79, "node-id-in-use", False, "Another process is running with this node id.",
               "a copy of a data folder is not a new node: start with an empty folder and join the cluster "

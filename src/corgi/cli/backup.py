@@ -128,7 +128,7 @@ def take(
     return Exit.OK
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(location: Location, /, *, endpoint: Endpoint = "", output: OutputOption = "table") -> int:
     """List the backups, oldest first.
 

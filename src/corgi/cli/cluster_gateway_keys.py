@@ -27,7 +27,7 @@ app = App(
 )
 
 
-@app.command(name="list", alias="ls")
+@app.command(name="list")
 def list_(*, file: FileOption = FILE, output: OutputOption = "table") -> int:
     """List the keys of a key file. An access key ID starts with CORGI and its key's ID.
 

@@ -180,7 +180,7 @@ def show(
     return Exit.OK
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(
     topic: str,
     group: str,

@@ -34,7 +34,7 @@ app.command(group_filter.app)
 MEMBER_SHOWN = 12  # characters of a member's name shown in a table
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List the consumer groups.
 

@@ -14,7 +14,7 @@ from corgi.cli.connection import ClusterOption, call, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.queue_controls import GroupOption, call_with_pauses
 from corgi.cli.terminal import one_line, plural, printable, say
 
@@ -47,7 +47,7 @@ for _command in (job_results.submit, job_results.status, job_results.result, job
     app.command(_command, help_epilogue="")
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(
     topic: str,
     /,
@@ -56,7 +56,7 @@ def list_(
     state: Literal["ready", "running", "retrying", "delayed"] = "running",
     task_id: str | None = None,
     task_name: str | None = None,
-    limit: LimitOption = 20,
+    limit: int = 20,
     after: str | None = None,
     tracebacks: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,

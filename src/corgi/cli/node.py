@@ -41,7 +41,7 @@ corgi node drain 2 && corgi node remove 2""",
 )
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List the nodes and the number of Paxos groups on each.
 
@@ -292,7 +292,7 @@ def _invite(
 
 
 def _print_token(token: str, output: str) -> int:
-    print_value(output, {"token": token, "word": token}, token)  # "word" is the field's name in release 0.2.0
+    print_value(output, {"token": token}, token)
     return Exit.OK
 
 
@@ -301,7 +301,7 @@ def drain(
     node: int,
     /,
     *,
-    cancel: Annotated[bool, Parameter(name=("--cancel", "--stay"), negative=())] = False,
+    cancel: Annotated[bool, Parameter(negative=())] = False,
     force: Annotated[bool, Parameter(negative=())] = False,
     timeout: str = "10m",
     cluster: ClusterOption = None,

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 Form = Literal["table", "json"]
 OutputOption = Annotated[Form, Parameter(name=("--output", "-o"), help="Output format.")]
-LimitOption = Annotated[int, Parameter(name=("--limit", "--most"))]  # --most is the name in release 0.2.0
 
 WIDTH_WHEN_PIPED = 200  # columns; wide enough that piped output is not truncated
 

@@ -14,7 +14,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done, table_in_place
+from corgi.cli.output import OutputOption, print_json, print_table, report_done, table_in_place
 from corgi.cli.queue_controls import GroupOption, call_with_pauses
 from corgi.cli.terminal import plural, printable, say
 
@@ -43,13 +43,13 @@ for _command in (queue_controls.stats, queue_controls.pause, queue_controls.resu
     app.command(_command, help_epilogue="")
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(
     topic: str,
     /,
     *,
     group: GroupOption,
-    limit: LimitOption = 20,
+    limit: int = 20,
     exact: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -92,7 +92,7 @@ def top(
     topic: str,
     /,
     *,
-    limit: LimitOption = 20,
+    limit: int = 20,
     every: str = "2s",
     once: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
@@ -188,7 +188,7 @@ def peek(
     /,
     *,
     group: GroupOption,
-    limit: LimitOption = 10,
+    limit: int = 10,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:

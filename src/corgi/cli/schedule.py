@@ -9,7 +9,7 @@ from cyclopts import App, Parameter
 
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -86,12 +86,12 @@ def put(
     return Exit.OK
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(
     topic: str | None = None,
     /,
     *,
-    limit: LimitOption = 1000,
+    limit: int = 1000,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -150,7 +150,7 @@ def fire(
     return Exit.OK
 
 
-@app.command(alias="rm", help_epilogue="")
+@app.command(help_epilogue="")
 def delete(
     name: str, topic: str | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:

@@ -27,7 +27,7 @@ def server(
     bootstrap_if_empty: Annotated[bool, Parameter(negative=())] = False,
     rejoin: Annotated[bool, Parameter(negative=())] = False,
     join: str | None = None,
-    token: Annotated[str, Parameter(name=("--token", "--word"))] = "",
+    token: str = "",
     label: str = "",
     advertise: str = "",
     processes: int | None = None,

@@ -8,7 +8,7 @@ from cyclopts import App
 
 from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -26,12 +26,12 @@ corgi timer list inbox""",
 )
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(
     topic: str | None = None,
     /,
     *,
-    limit: LimitOption = 20,
+    limit: int = 20,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:

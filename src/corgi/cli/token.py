@@ -95,7 +95,7 @@ def create(
     return Exit.OK
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(
     owner: str | None = None,
     /,

@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import as_json
-from corgi.cli.output import LimitOption, OutputOption, print_json
+from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def trace(
     timer: str | None = None,
     since: str = "1h",
     until: str | None = None,
-    limit: LimitOption = 10,
+    limit: int = 10,
     include_deleted: Annotated[bool, Parameter(negative=())] = False,
     include_timers: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,

@@ -28,7 +28,7 @@ corgi tx settle 5f0c8e --commit""",
 NAME_SHOWN = 32
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List open transactions and prepared messages.
 

@@ -27,7 +27,7 @@ from corgi.base.auth.credentials import (
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, call, endpoint_of, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def add(
     return Exit.OK
 
 
-@app.command(name="list", alias="ls", help_epilogue="")
+@app.command(name="list", help_epilogue="")
 def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List the users and their roles.
 
@@ -391,7 +391,7 @@ def whoami(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
 
 @app.command(help_epilogue="")
-def denials(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def denials(*, limit: int = 20, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List recent denials and failed logins, newest first.
 
     Example: corgi user denials
@@ -422,7 +422,7 @@ def denials(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: O
 
 
 @app.command(help_epilogue="")
-def audit(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def audit(*, limit: int = 20, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List administrative changes, newest first.
 
     Example: corgi user audit --limit 100

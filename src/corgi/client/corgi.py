@@ -109,10 +109,9 @@ class Corgi(ConsumerApi, TransactionApi):
         timer: str | None = None,
         since: Duration | datetime = "1h",
         until: Duration | datetime | None = None,
-        limit: int | None = None,
+        limit: int = 20,
         include_deleted: bool = False,
         include_timers: bool = False,
-        most: int = 20,
     ) -> list[MessageTrace]:
         """Return the traces of messages: their producer, and their outcome in each consumer group.
 
@@ -126,7 +125,7 @@ class Corgi(ConsumerApi, TransactionApi):
             timer: The ID of one delayed message. The search arguments are ignored.
             since: The start of the search, as a time or as a duration before now.
             until: The end of the search (exclusive), in the same form.
-            limit: How many of the newest matches to return: 20 by default, at most 1,000.
+            limit: How many of the newest matches to return, at most 1,000.
             include_deleted: With `at`, return the trace even if the message is no longer stored.
             include_timers: Also return up to `limit` pending and cancelled delayed messages that match and were
                 scheduled in the time range. They come last, and have the offset -1.
@@ -139,7 +138,7 @@ class Corgi(ConsumerApi, TransactionApi):
         """
         return await Traces(self._shell).find(
             topic, at=at, key=key, header=header, timer=timer, since=since, until=until,
-            limit=most if limit is None else limit, include_deleted=include_deleted, include_timers=include_timers,
+            limit=limit, include_deleted=include_deleted, include_timers=include_timers,
         )  # fmt: skip
 
     async def trace_page(

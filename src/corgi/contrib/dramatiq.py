@@ -36,7 +36,7 @@ from corgi.contrib.jobs import (
 from corgi.contrib.jobs.contexts import run_in_copy
 from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
-from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions, chosen_attempts
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import is_too_large, short_error
 from corgi.contrib.jobs.topics import purge_tasks
 from corgi.contrib.jobs.workers import (
@@ -84,7 +84,6 @@ class CorgiBroker(Broker):
         prefix: The prefix of the topic names.
         attempts: A message is dead-lettered after this many crashes while it ran in isolation. The default is 5.
         session_timeout: How long a silent worker keeps its messages, in seconds or as text such as "5m".
-        crashes: An alias of `attempts`, which takes precedence.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.
     """
 
@@ -94,9 +93,8 @@ class CorgiBroker(Broker):
         *,
         middleware: list[Middleware] | None = None,
         prefix: str = "dramatiq",
-        attempts: int | None = None,
+        attempts: int = ATTEMPTS_DEFAULT,
         session_timeout: float | str = LONG_SESSION_DEFAULT,
-        crashes: int = ATTEMPTS_DEFAULT,
         **connect_options: Any,
     ) -> None:
         private.check_broker()
@@ -105,7 +103,7 @@ class CorgiBroker(Broker):
         self._client = partial(client_for, url, **TIMEOUTS | connect_options)
         with _translated():
             self._prefix = check_prefix(prefix)
-            self._options = WorkerOptions(chosen_attempts(attempts, crashes), session_timeout)
+            self._options = WorkerOptions(attempts, session_timeout)
         self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
     def declare_queue(self, queue_name: str) -> None:

@@ -33,7 +33,7 @@ from corgi._internal import allows_attempt
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
-from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions, chosen_attempts
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import OutcomeTooLargeError, is_too_large, short_error
 from corgi.contrib.jobs.workers import (
     HEADER_CHARACTERS_MAX,
@@ -84,7 +84,6 @@ class CorgiBroker(AsyncBroker):
         prefix: The prefix of the topic names.
         attempts: A task is dead-lettered after this many crashes while it ran in isolation. The default is 5.
         session_timeout: How long a silent worker keeps its tasks, in seconds or as text such as "5m".
-        crashes: An alias of `attempts`, which takes precedence.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.
     """
 
@@ -95,9 +94,8 @@ class CorgiBroker(AsyncBroker):
         queues: str | Sequence[str] = "default",
         prefetch: int = 100,
         prefix: str = "taskiq",
-        attempts: int | None = None,
+        attempts: int = ATTEMPTS_DEFAULT,
         session_timeout: float | str = LONG_SESSION_DEFAULT,
-        crashes: int = ATTEMPTS_DEFAULT,
         **connect_options: Any,
     ) -> None:
         super().__init__()
@@ -105,7 +103,7 @@ class CorgiBroker(AsyncBroker):
         self._prefix = check_prefix(prefix)
         self._topics = [queue_topic(prefix, name) for name in ([queues] if isinstance(queues, str) else queues or [""])]
         self._prefetch = prefetch
-        self._options = WorkerOptions(chosen_attempts(attempts, crashes), session_timeout)
+        self._options = WorkerOptions(attempts, session_timeout)
         self._source: TaskSource | None = None
         self._endings: asyncio.Task[None] | None = None
         self._deliveries = _Deliveries(self._finished)

@@ -58,7 +58,6 @@ from corgi.wire.tls.options import Mode, TlsOptions
 
 NODE_ID_MAX = 65_535
 UNSAFE_PHRASE = "allow anyone to read and write"
-OLD_UNSAFE_PHRASE = "yes, anybody may read and write"  # releases 0.1.0 and 0.2.0; still accepted
 
 NodeNumber = Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
 HostLabel = Annotated[str, Meta(max_length=100)]
@@ -479,7 +478,7 @@ def _check_tls(config: ServerConfig) -> None:
 
 def _check_listeners(config: ServerConfig) -> None:
     phrase = config.listen_without_authentication
-    if phrase not in ("", UNSAFE_PHRASE, OLD_UNSAFE_PHRASE):
+    if phrase not in ("", UNSAFE_PHRASE):
         raise _refuse(f"listen_without_authentication must be empty or {UNSAFE_PHRASE!r}, not {phrase!r}")
     try:
         words = config.kafka_protocols

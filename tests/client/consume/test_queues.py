@@ -314,10 +314,10 @@ def test_queues_can_be_listed_and_purged(servers: str, name: str, capsys: pytest
             mq.publish(name, b"%d" % number, key="anna")
         mq.groups.create("app", name)
         mq.publish(name, b"x", key="bert")
-        listed = told("ls", name)
+        listed = told("list", name)
         assert isinstance(listed, dict)
         assert [(one["key"], one["length"]) for one in listed["queues"]] == [("anna", 3), ("bert", 1)]
-        peeked = told("peek", name, "anna", "--most", "2")
+        peeked = told("peek", name, "anna", "--limit", "2")
         assert isinstance(peeked, list)
         assert [message["value"] for message in peeked] == ["0", "1"]
         assert told("purge", name, "anna") == {"purged": 3}

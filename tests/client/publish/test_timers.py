@@ -79,21 +79,16 @@ async def test_limit_has_the_alias_most(real_mq: corgi.Corgi, name: str, servers
         await real_mq.publish(name, b"x", delay=f"{hours}h")
     first = [one.id for one in (await real_mq.timers.list(name)).next[:2]]
     assert [one.id for one in (await real_mq.timers.list(name, limit=2)).next] == first
-    assert [one.id for one in (await real_mq.timers.list(name, most=2)).next] == first
-    with pytest.raises(CorgiError, match="only limit"):
-        await real_mq.timers.list(name, limit=1, most=2)
-    for command, flag in (("ls", "--most"), ("list", "--limit")):
-        assert (
-            await asyncio.to_thread(main, ["timer", command, name, flag, "2", "--cluster", servers, "-o", "json"]) == 0
-        )
-        assert [one["id"] for one in json.loads(capsys.readouterr().out)["timers"]] == first
+    command = ["timer", "list", name, "--limit", "2", "--cluster", servers, "-o", "json"]
+    assert await asyncio.to_thread(main, command) == 0
+    assert [one["id"] for one in json.loads(capsys.readouterr().out)["timers"]] == first
 
 
 async def test_a_message_can_be_cancelled_until_it_is_published(mq: corgi.Corgi, name: str) -> None:
     timer = await mq.publish(name, b"pay, or lose it", key="order-17", delay="1h")
     other = await mq.publish(name, b"first", delay=1800)
     assert [one.id for one in (await mq.timers.list(name)).next] == [other.id, timer.id]
-    assert (await mq.timers.list(most=1)).total == 2
+    assert (await mq.timers.list(limit=1)).total == 2
     await mq.timers.cancel(timer.id)
     await timer.cancel()
     assert [one.id for one in (await mq.timers.list(name)).next] == [other.id]
@@ -183,9 +178,9 @@ def test_commands_list_and_cancel_timers(servers: str, name: str, capsys: pytest
     lines = tmp_path / "lines"
     lines.write_text("one\ntwo\n")
     assert json.loads(corgi_("pub", name, str(lines), "--delay", "1h", "-o", "json"))["published"] == 2
-    found = json.loads(corgi_("timer", "ls", name, "-o", "json"))
+    found = json.loads(corgi_("timer", "list", name, "-o", "json"))
     assert (found["total"], {one["topic"] for one in found["timers"]}) == (2, {name})
     timer = found["timers"][0]["id"]
-    assert timer in corgi_("timer", "ls", name)
+    assert timer in corgi_("timer", "list", name)
     assert json.loads(corgi_("timer", "cancel", timer, "-o", "json")) == {"cancelled": timer}
-    assert json.loads(corgi_("timer", "ls", name, "-o", "json"))["total"] == 1
+    assert json.loads(corgi_("timer", "list", name, "-o", "json"))["total"] == 1

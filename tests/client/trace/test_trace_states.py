@@ -145,7 +145,7 @@ async def test_more_and_larger_messages_than_one_reply_holds(mq: corgi.Corgi, na
     (await mq.publish_many(name, [(b"large", bytes(900_000))] * 6 + [(b"small", b"x")] * 250)).raise_first()
     assert [len(trace.message.value or b"") for trace in await mq.trace(name, key="large")] == [900_000] * 6
     assert len(await mq.trace(name, limit=1_000)) == 256
-    assert len(await mq.trace(name, most=3)) == 3
+    assert len(await mq.trace(name, limit=3)) == 3
 
 
 async def test_a_node_of_an_older_release(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -143,8 +143,8 @@ async def test_limit_keeps_the_newest_messages(mq: corgi.Corgi, name: str) -> No
     first_ms = time.time_ns() // 1_000_000 - 10
     for i in range(5):
         await mq.publish(name, b"%d" % i, key=f"k{i % 2}", timestamp=first_ms + i)
-    assert [one.message.value for one in await mq.trace(name, most=2)] == [b"3", b"4"]
-    assert [one.message.value for one in await mq.trace(name, key=b"k0", most=2)] == [b"2", b"4"]
+    assert [one.message.value for one in await mq.trace(name, limit=2)] == [b"3", b"4"]
+    assert [one.message.value for one in await mq.trace(name, key=b"k0", limit=2)] == [b"2", b"4"]
     assert await mq.trace(name, key="nobody") == []
 
 
@@ -153,7 +153,7 @@ async def test_limit_applies_across_partitions(mq: corgi.Corgi, name: str) -> No
     first_ms = time.time_ns() // 1_000_000 - 10
     for step, (partition, value) in enumerate(((1, b"old"), (0, b"new"), (1, b"newer"), (0, b"newest"))):
         await mq.publish(f"{name}-plain", value, partition=partition, timestamp=first_ms + step)
-    assert [one.message.value for one in await mq.trace(f"{name}-plain", most=3)] == [b"new", b"newer", b"newest"]
+    assert [one.message.value for one in await mq.trace(f"{name}-plain", limit=3)] == [b"new", b"newer", b"newest"]
 
 
 async def test_a_request_is_followed_by_its_header_and_time(mq: corgi.Corgi, name: str) -> None:
@@ -177,7 +177,7 @@ async def test_a_key_is_found_among_others(servers: str, mq: corgi.Corgi, name: 
     async with corgi.connect(servers, compression=compression) as other:
         sent = [(f"table-{i % 40}", b"table-7" * 100) for i in range(2_000)]
         (await other.publish_many(name, sent)).raise_first()
-    found = await mq.trace(name, key="table-7", most=1_000)
+    found = await mq.trace(name, key="table-7", limit=1_000)
     assert [one.message.key for one in found] == [b"table-7"] * 50
 
 

@@ -203,7 +203,7 @@ class Nodes:
         """
         reply = await ask_for(self._shell, ListNodes(drain=tuple(map(_node, drain))), ListNodesReply)
         if strangers := set(drain) - {one.node for one in reply.nodes}:
-            raise CorgiError("invalid-argument", f"there is no node {min(strangers)}", hint="see: corgi node ls")
+            raise CorgiError("invalid-argument", f"there is no node {min(strangers)}", hint="see: corgi node list")
         if all(one.leaving or one.node in drain for one in reply.nodes):
             raise CorgiError("invalid-argument", "no node would remain", hint="drain fewer nodes")
         return _plan(reply, await ask_each_node(self._shell, Status(), StatusReply) if reply.moves else ())
@@ -342,19 +342,18 @@ class Nodes:
         return word
 
     @write_call
-    async def drain(self, node: int, *, cancel: bool = False, force: bool = False, stay: bool = False) -> None:
+    async def drain(self, node: int, *, cancel: bool = False, force: bool = False) -> None:
         """Move all replicas off a node, to decommission it. Returns without waiting for the moves.
 
         Args:
             node: The node to drain.
             cancel: Cancel the drain, so that the node hosts its share again.
             force: Drain even if fewer nodes than the replication factor would remain.
-            stay: The former name of ``cancel``.
 
         Raises:
             CorgiError: "invalid-argument" if too few nodes would remain.
         """
-        await ask_for(self._shell, DrainNode(_node(node), cancel or stay, force=force), NodesReply)
+        await ask_for(self._shell, DrainNode(_node(node), cancel, force=force), NodesReply)
 
     @write_call
     async def remove(self, node: int, *, force: bool = False) -> int | None:

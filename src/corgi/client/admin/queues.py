@@ -122,23 +122,20 @@ class Queues:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
 
-    async def list(
-        self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
-    ) -> QueueList:
+    async def list(self, topic: str, *, group: str, limit: int = 20, exact: bool = False) -> QueueList:
         """List the queues with the most unsettled messages.
 
         Args:
             topic: The topic.
             group: The consumer group whose backlog is counted.
-            limit: The maximum number of queues to return, from 1 to 1,000. The default is 20.
+            limit: The maximum number of queues to return, from 1 to 1,000.
             exact: Count every message, however long that takes. By default, a partition with more than about 250,000
                 unsettled messages is counted for 80 ms and the rest is estimated.
-            most: The former name of `limit`.
 
         Returns:
             The number of non-empty queues, and the longest ones.
         """
-        limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
+        limit = between(limit, "limit", 1, FOUND_MAX)
         route, budget_ms = await self._route(topic), 0 if exact else LIST_BUDGET_MS
         attempts = 0
         while True:
@@ -152,20 +149,19 @@ class Queues:
             if len(longest) == len(found[:limit]) or attempts == LIST_ATTEMPTS:
                 return QueueList(sum(reply.queues for reply in replies), longest, all(one.exact for one in replies))
 
-    async def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
+    async def top(self, topic: str, *, limit: int = 20) -> QueueRates:
         """List the queues that received the most messages in the last five to ten seconds.
 
         If nobody has used the topic's queues yet, the call takes two seconds to count.
 
         Args:
             topic: The topic.
-            limit: The maximum number of queues to return, from 1 to 100. The default is 20.
-            most: The former name of `limit`.
+            limit: The maximum number of queues to return, from 1 to 100.
 
         Returns:
             The topic's message rate, and the busiest queues. Queues with a queue file are listed even when idle.
         """
-        limit = between(most if limit is None else limit, "limit", 1, HOT_MAX)
+        limit = between(limit, "limit", 1, HOT_MAX)
         route = await self._route(topic)
         replies = await self._hot(route, limit)
         missing_ms = COUNTED_MS - min(reply.over_ms for reply in replies)
@@ -201,19 +197,16 @@ class Queues:
                 return QueueDescription(name, partition, length, first.timestamp, 0, 0, info.worker)
         return QueueDescription(name, partition, 0, 0, 0, 0, "")
 
-    async def peek(
-        self, topic: str, key: str | bytes, *, group: str, limit: int | None = None, most: int = 10
-    ) -> Sequence[Message[bytes]]:
+    async def peek(self, topic: str, key: str | bytes, *, group: str, limit: int = 10) -> Sequence[Message[bytes]]:
         """Return the next messages of a queue without consuming them.
 
         Args:
             topic: The topic.
             key: The queue's key.
             group: The consumer group.
-            limit: The maximum number of messages to return, from 1 to 1,000. The default is 10.
-            most: The former name of `limit`.
+            limit: The maximum number of messages to return, from 1 to 1,000.
         """
-        limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
+        limit = between(limit, "limit", 1, FOUND_MAX)
         route, partition, name = await self._queue(topic, key)
         stored: Sequence[Message[bytes]] = ()
         for factor in LOOKUP_FACTORS:

@@ -58,9 +58,9 @@ class TimerList(NamedTuple):
 class Timers(TimersForwarders):
     """``mq.timers``, as in the asynchronous client."""
 
-    def list(self, topic: str | None = None, *, limit: int | None = None, most: int = 100) -> TimerList:
+    def list(self, topic: str | None = None, *, limit: int = 100) -> TimerList:
         """Like the asynchronous `mq.timers.list`."""
-        timers = self._thread.call(lambda: self._timers.list(topic, limit=limit, most=most))
+        timers = self._thread.call(lambda: self._timers.list(topic, limit=limit))
         return TimerList(timers.total, tuple([Timer(self._thread, timer) for timer in timers.next]))
 
     def page(self, topic: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Timer]:

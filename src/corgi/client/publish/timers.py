@@ -48,7 +48,6 @@ from corgi.wire.steering_messages import FireTimers, FireTimersReply
 
 ID_BYTES = 12  # random: long enough to be unique, and short because every replica keeps it in memory
 LAST_DUE_MAX = 1_024  # remembered pairs of partition and delay
-LIMIT_DEFAULT = 100
 NAME_ATTEMPTS_MAX = 10  # to act on a named timer that is being replaced
 FIRE_S = 30.0  # for one request, which publishes many messages
 
@@ -156,13 +155,12 @@ class Timers:
         self._lanes = Lanes()
         self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
 
-    async def list(self, topic: str | None = None, *, limit: int | None = None, most: int = LIMIT_DEFAULT) -> TimerList:
+    async def list(self, topic: str | None = None, *, limit: int = 100) -> TimerList:
         """List the pending timers that are due first.
 
         Args:
             topic: List only this topic's timers. By default, list those of all topics.
-            limit: The maximum number of timers to return, from 1 to 10,000. The default is 100.
-            most: The former name of `limit`.
+            limit: The maximum number of timers to return, from 1 to 10,000.
 
         Returns:
             The total number of pending timers, and the next ones in order of their due times.
@@ -170,9 +168,7 @@ class Timers:
         Raises:
             CorgiError: "unknown-topic" if the topic does not exist.
         """
-        if limit is not None and most not in (LIMIT_DEFAULT, limit):
-            raise CorgiError("invalid-argument", "most is the former name of limit; pass only limit")
-        limit = between(most, "most", 1, LISTED_MAX) if limit is None else between(limit, "limit", 1, LISTED_MAX)
+        limit = between(limit, "limit", 1, LISTED_MAX)
         return (await self._list(topic, limit, None))[0]
 
     async def page(self, topic: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Timer]:
@@ -456,4 +452,4 @@ def timer_parts(id_: str) -> tuple[str, int, bytes]:
         topic, partition, name = id_.split("/")
         return topic_name(topic), between(int(partition), "partition", 0, PARTITIONS_MAX), bytes.fromhex(name)
     except (AttributeError, ValueError, CorgiError):
-        raise CorgiError("invalid-argument", f"{given!r} is not a timer id", hint="see: corgi timer ls") from None
+        raise CorgiError("invalid-argument", f"{given!r} is not a timer id", hint="see: corgi timer list") from None

@@ -34,7 +34,7 @@ from corgi.contrib.jobs import (
     ensure_task_queue,
     queue_topic,
 )
-from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions, chosen_attempts
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.results import expiry_headers
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
@@ -59,9 +59,8 @@ _DEFAULTS: dict[str, Any] = {
     "STORED_OUTBOX": False,
     "RELAY": True,
     "DATABASE": None,
-    "ATTEMPTS": None,
+    "ATTEMPTS": ATTEMPTS_DEFAULT,
     "SESSION_TIMEOUT": SESSION_DEFAULT,
-    "CRASHES": ATTEMPTS_DEFAULT,  # an alias of ATTEMPTS, which takes precedence
 }
 _OUTBOX_HINT = (
     f"add {STORED_APP!r} to INSTALLED_APPS, migrate, and set 'STORED_OUTBOX': True in OPTIONS; "
@@ -93,9 +92,8 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         self.settings = _DEFAULTS | self.options
         self._database = database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         suffix = f"-{database}" if self.settings["STORED_OUTBOX"] and database != DEFAULT_DB_ALIAS else ""
-        attempts = chosen_attempts(self.settings["ATTEMPTS"], self.settings["CRASHES"])
         try:
-            self.worker_options = WorkerOptions(attempts, self.settings["SESSION_TIMEOUT"])
+            self.worker_options = WorkerOptions(self.settings["ATTEMPTS"], self.settings["SESSION_TIMEOUT"])
             self.prefix = check_prefix(self.settings["PREFIX"])
             producer = f"{self.prefix}-stored-outbox{suffix}"  # each table needs its own producer name
             journal_name(producer)  # refuses an alias that does not fit a topic name

@@ -30,10 +30,3 @@ class WorkerOptions:
     def __post_init__(self) -> None:
         between(self.attempts, "attempts", 1, ATTEMPTS_MAX)
         session_milliseconds(self.session_timeout)
-
-
-def chosen_attempts(attempts: int | None, crashes: int | None) -> int:
-    """Return `attempts` if it is given, and otherwise its alias `crashes`, where None means no limit."""
-    if attempts is not None:
-        return attempts
-    return ATTEMPTS_MAX if crashes is None else crashes

@@ -166,7 +166,7 @@ class ClientProcesses:
 
         async def poll() -> str:
             ends = await mq.topics.offsets(topic)
-            queues = await mq.queues.list(topic, group=group, most=5)
+            queues = await mq.queues.list(topic, group=group, limit=5)
             if queues.total:
                 return f"{queues.total} queues are not empty, {queues.longest}"
             semantics = queue_clients.GROUPS[group]

@@ -320,7 +320,7 @@ async def move(victim: Victim) -> str:
         with contextlib.suppress(CorgiError):  # cancelling an unfinished drain is just as good a fault
             await asyncio.to_thread(cluster.await_moves, DRAIN_S)
         await victim.wait()
-        await mq.nodes.drain(victim.node, stay=True)
+        await mq.nodes.drain(victim.node, cancel=True)
     await asyncio.sleep(victim.chance.random())
     killed = replace(victim, node=victim.chance.choice(victim.others) if len(cluster.nodes) > 3 else victim.node)
     await killed.kill()

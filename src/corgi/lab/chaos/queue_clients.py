@@ -129,7 +129,7 @@ class QueueProducer(Client):
         problem = "no response"
         while time.monotonic() < deadline:
             try:
-                coming = await mq.timers.list(self._job.topic, most=1_000)
+                coming = await mq.timers.list(self._job.topic, limit=1_000)
             except CorgiError as error:
                 problem = str(error)
             else:

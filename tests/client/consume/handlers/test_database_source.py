@@ -11,8 +11,8 @@ import pytest
 import corgi
 from corgi import CorgiError
 from corgi.client.admin.topics import Topics
-from corgi.client.consume.database_run import HandlerFailedError, LocalUnit, StoreTroubleError
 from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.store import HandlerFailedError, LocalUnit, StoreTroubleError
 
 
 class Memory:

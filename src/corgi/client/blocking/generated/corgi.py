@@ -61,10 +61,9 @@ class CorgiForwarders:
         timer: str | None = None,
         since: Duration | datetime = "1h",
         until: Duration | datetime | None = None,
-        limit: int | None = None,
+        limit: int = 20,
         include_deleted: bool = False,
         include_timers: bool = False,
-        most: int = 20,
     ) -> list[MessageTrace]:
         """Return the traces of messages: their producer, and their outcome in each consumer group.
 
@@ -78,7 +77,7 @@ class CorgiForwarders:
             timer: The ID of one delayed message. The search arguments are ignored.
             since: The start of the search, as a time or as a duration before now.
             until: The end of the search (exclusive), in the same form.
-            limit: How many of the newest matches to return: 20 by default, at most 1,000.
+            limit: How many of the newest matches to return, at most 1,000.
             include_deleted: With `at`, return the trace even if the message is no longer stored.
             include_timers: Also return up to `limit` pending and cancelled delayed messages that match and were
                 scheduled in the time range. They come last, and have the offset -1.
@@ -87,8 +86,7 @@ class CorgiForwarders:
             The traces, oldest message first. The list is empty if nothing matches.
 
         Raises:
-            CorgiError: `unknown-topic`; `offset-out-of-range` if there is no message at `at`; `unsupported-version` if
-                the partition's leader runs a release before 0.3.0; `unknown-job`.
+            CorgiError: `unknown-topic`; `offset-out-of-range` if there is no message at `at`; `unknown-job`.
         """
         return self._thread.call(
             lambda: self._mq.trace(
@@ -102,7 +100,6 @@ class CorgiForwarders:
                 limit=limit,
                 include_deleted=include_deleted,
                 include_timers=include_timers,
-                most=most,
             )
         )
 
@@ -440,8 +437,7 @@ class CorgiForwarders:
             then: The callback, with its topic. A worker publishes it, with the further headers `corgi-batch` (the
                 batch's ID), `corgi-batch-failed` (a count) and `corgi-batch-failures` (positions, as in `3,7-9`).
             priority: The priority of every job, as for `publish`. It does not apply to the callback.
-            dedup_id: Submit nothing if a batch of this topic has had this ID within `dedup_for`. It needs feature
-                level 8.
+            dedup_id: Submit nothing if a batch of this topic has had this ID within `dedup_for`.
             dedup_for: How long the ID is remembered: 10 minutes by default, and never longer than the topic's results.
 
         Returns:

@@ -94,9 +94,6 @@ class Groups:
         Args:
             idle_for: The minimum idle time, such as "30d".
             timeout: How long to wait for the cluster.
-
-        Raises:
-            CorgiError: "unsupported-version" below feature level 9.
         """
         return self._thread.call(lambda: self._groups.idle(idle_for, timeout=timeout), limits.each_request(timeout))
 
@@ -105,7 +102,7 @@ class Groups:
 
         Args:
             name: The consumer group.
-            if_idle_for: Raise "group-not-empty" unless the group has been `idle` for so long. Needs feature level 9.
+            if_idle_for: Raise "group-not-empty" unless the group has been `idle` for so long.
             timeout: How long to wait for the cluster.
 
         Raises:
@@ -144,8 +141,7 @@ class Groups:
             timeout: How long to wait for the cluster.
 
         Raises:
-            CorgiError: "invalid-argument", "unknown-topic", "topic-mirrored", or "unsupported-version" below feature
-                level 7.
+            CorgiError: "invalid-argument", "unknown-topic" or "topic-mirrored".
         """
         self._thread.call(
             lambda: self._groups.set_filter(name, topic, filter, timeout=timeout), limits.each_request(timeout)
@@ -160,7 +156,7 @@ class Groups:
             timeout: How long to wait for the cluster.
 
         Raises:
-            CorgiError: "unknown-topic", "topic-mirrored", or "unsupported-version" below feature level 7.
+            CorgiError: "unknown-topic" or "topic-mirrored".
         """
         self._thread.call(
             lambda: self._groups.remove_filter(name, topic, timeout=timeout), limits.each_request(timeout)

@@ -39,8 +39,8 @@ class JobBatch(Generic[R]):
         Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, and reports them as failed.
 
         Raises:
-            CorgiError: `result-expired` if the batch is no longer stored, or `unsupported-version` if the cluster has
-                not been upgraded. After any other error, some jobs may be cancelled, and you can call this again.
+            CorgiError: `result-expired` if the batch is no longer stored. After any other error, some jobs may be
+                cancelled, and you can call this again.
         """
         self._thread.call(self._batch.cancel_jobs)
 
@@ -101,7 +101,6 @@ class JobBatch(Generic[R]):
             A value that comes after the wait's timeout is stored too, but the wait still times out.
 
         Raises:
-            CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
-                `cancel`.
+            CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
         return self._thread.call(lambda: self._batch.send(name, value))

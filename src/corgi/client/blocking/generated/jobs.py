@@ -79,8 +79,7 @@ class Jobs:
 
         Raises:
             CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published,
-                "invalid-argument" if other consumer groups would lose a delayed job too, or "unsupported-version"
-                below feature level 5.
+                or "invalid-argument" if other consumer groups would lose a delayed job too.
         """
         return self._thread.call(lambda: self._jobs.cancel(id, group=group, topic=topic))
 
@@ -100,7 +99,6 @@ class Jobs:
 
         Raises:
             CorgiError: "invalid-argument" if other consumer groups would lose delayed tasks too.
-                "unsupported-version" from a node before release 0.7.0, or below feature level 6.
         """
         return self._thread.call(lambda: self._jobs.cancel_all(topic, group=group, task_name=task_name))
 

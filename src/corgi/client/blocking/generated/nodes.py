@@ -59,17 +59,13 @@ class Nodes:
         self._thread.call(lambda: self._nodes.set_replicas(replicas))
 
     def groups(self) -> int:
-        """Return the number of Paxos groups that store ordinary topics.
-
-        Raises:
-            CorgiError: "unsupported-version" if the nodes run a release before 0.5.0.
-        """
+        """Return the number of Paxos groups that store ordinary topics."""
         return self._thread.call(self._nodes.groups)
 
     def set_groups(self, groups: int) -> None:
         """Add Paxos groups for new topics and partitions, and wait up to 10 s for them to start.
 
-        Existing partitions stay in their Paxos groups. This needs feature level 5, and cannot be undone.
+        Existing partitions stay in their Paxos groups. This cannot be undone.
 
         Args:
             groups: The new total, without memory groups and those of topics with their own replication factor.
@@ -81,16 +77,16 @@ class Nodes:
         self._thread.call(lambda: self._nodes.set_groups(groups))
 
     def settings(self) -> dict[str, int]:
-        """Return the cluster settings, including those that have their default. Nodes before 0.4.0 have none."""
+        """Return the cluster settings, including those that have their default."""
         return self._thread.call(self._nodes.settings)
 
     def configure(self, **settings: int | str | None) -> None:
-        """Change cluster settings. This needs feature level 4.
+        """Change cluster settings.
 
         Args:
             **settings: `retention_ms` and `retention_bytes` are the defaults of new topics.
                 `transaction_timeout_max_ms` limits the transaction timeout of Kafka producers.
-                `offset_expiry_ms` and `transactional_id_expiry_ms`, which need feature level 9, say when idle
+                `offset_expiry_ms` and `transactional_id_expiry_ms` say when idle
                 consumer groups and transactional IDs are deleted. None selects a default.
         """
         self._thread.call(lambda: self._nodes.configure(**settings))
@@ -127,19 +123,18 @@ class Nodes:
         """
         return self._thread.call(lambda: self._nodes.replace(node, valid=valid))
 
-    def drain(self, node: int, *, cancel: bool = False, force: bool = False, stay: bool = False) -> None:
+    def drain(self, node: int, *, cancel: bool = False, force: bool = False) -> None:
         """Move all replicas off a node, to decommission it. Returns without waiting for the moves.
 
         Args:
             node: The node to drain.
             cancel: Cancel the drain, so that the node hosts its share again.
             force: Drain even if fewer nodes than the replication factor would remain.
-            stay: The former name of ``cancel``.
 
         Raises:
             CorgiError: "invalid-argument" if too few nodes would remain.
         """
-        self._thread.call(lambda: self._nodes.drain(node, cancel=cancel, force=force, stay=stay))
+        self._thread.call(lambda: self._nodes.drain(node, cancel=cancel, force=force))
 
     def remove(self, node: int, *, force: bool = False) -> int | None:
         """Remove a drained node from the cluster.

@@ -21,38 +21,34 @@ class Queues:
         self._thread = thread
         self._queues = queues
 
-    def list(
-        self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
-    ) -> QueueList:
+    def list(self, topic: str, *, group: str, limit: int = 20, exact: bool = False) -> QueueList:
         """List the queues with the most unsettled messages.
 
         Args:
             topic: The topic.
             group: The consumer group whose backlog is counted.
-            limit: The maximum number of queues to return, from 1 to 1,000. The default is 20.
+            limit: The maximum number of queues to return, from 1 to 1,000.
             exact: Count every message, however long that takes. By default, a partition with more than about 250,000
                 unsettled messages is counted for 80 ms and the rest is estimated.
-            most: The former name of `limit`.
 
         Returns:
             The number of non-empty queues, and the longest ones.
         """
-        return self._thread.call(lambda: self._queues.list(topic, group=group, limit=limit, exact=exact, most=most))
+        return self._thread.call(lambda: self._queues.list(topic, group=group, limit=limit, exact=exact))
 
-    def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
+    def top(self, topic: str, *, limit: int = 20) -> QueueRates:
         """List the queues that received the most messages in the last five to ten seconds.
 
         If nobody has used the topic's queues yet, the call takes two seconds to count.
 
         Args:
             topic: The topic.
-            limit: The maximum number of queues to return, from 1 to 100. The default is 20.
-            most: The former name of `limit`.
+            limit: The maximum number of queues to return, from 1 to 100.
 
         Returns:
             The topic's message rate, and the busiest queues. Queues with a queue file are listed even when idle.
         """
-        return self._thread.call(lambda: self._queues.top(topic, limit=limit, most=most))
+        return self._thread.call(lambda: self._queues.top(topic, limit=limit))
 
     def describe(self, topic: str, key: str | bytes, *, group: str) -> QueueDescription:
         """Describe one queue.
@@ -67,19 +63,16 @@ class Queues:
         """
         return self._thread.call(lambda: self._queues.describe(topic, key, group=group))
 
-    def peek(
-        self, topic: str, key: str | bytes, *, group: str, limit: int | None = None, most: int = 10
-    ) -> Sequence[Message[bytes]]:
+    def peek(self, topic: str, key: str | bytes, *, group: str, limit: int = 10) -> Sequence[Message[bytes]]:
         """Return the next messages of a queue without consuming them.
 
         Args:
             topic: The topic.
             key: The queue's key.
             group: The consumer group.
-            limit: The maximum number of messages to return, from 1 to 1,000. The default is 10.
-            most: The former name of `limit`.
+            limit: The maximum number of messages to return, from 1 to 1,000.
         """
-        return self._thread.call(lambda: self._queues.peek(topic, key, group=group, limit=limit, most=most))
+        return self._thread.call(lambda: self._queues.peek(topic, key, group=group, limit=limit))
 
     def stats(self, topic: str, *, group: str) -> QueueStats:
         """Count a consumer group's messages in the whole topic. The cost does not depend on the backlog.
@@ -101,9 +94,6 @@ class Queues:
             group: The consumer group.
             after: The `next` of the previous page.
             limit: The maximum number of workers, up to 500.
-
-        Raises:
-            CorgiError: "unsupported-version" from a node before release 0.9.0.
         """
         return self._thread.call(lambda: self._queues.workers(topic, group=group, after=after, limit=limit))
 

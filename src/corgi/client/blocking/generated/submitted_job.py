@@ -68,8 +68,7 @@ class SubmittedJob(Generic[R]):
             A value that comes after the wait's timeout is stored too, but the wait still times out.
 
         Raises:
-            CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
-                `cancel`.
+            CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
         return self._thread.call(lambda: self._job.send(name, value))
 

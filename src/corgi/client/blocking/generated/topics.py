@@ -118,8 +118,7 @@ class Topics:
             timeout: How long to wait for each answer.
 
         Returns:
-            The sizes by topic name. A size is None if a partition has no majority, or its leader runs a release
-            before 0.9.0.
+            The sizes by topic name. A size is None if a partition has no majority.
 
         Raises:
             CorgiError: "unknown-topic".
@@ -220,7 +219,7 @@ class Topics:
             Whether the ID was in use.
 
         Raises:
-            CorgiError: "unknown-topic", or "unsupported-version" below feature level 6.
+            CorgiError: "unknown-topic".
         """
         return self._thread.call(lambda: self._topics.free_dedup_id(name, dedup_id, key=key, partition=partition))
 

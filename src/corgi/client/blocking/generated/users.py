@@ -76,7 +76,7 @@ class Users:
             name: The user.
             password: The new password.
             keep_old: Rotate without an interruption. Tokens and connections stay, and the current password is also
-                accepted for 7 days, or until `drop_old_password`. Needs feature level 9.
+                accepted for 7 days, or until `drop_old_password`.
 
         Raises:
             CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using, or
@@ -88,7 +88,7 @@ class Users:
         """Stop accepting the password that `set_password` has kept, if there is one. Open connections stay.
 
         Raises:
-            CorgiError: "unknown-user"; "unsupported-version" below feature level 9.
+            CorgiError: "unknown-user".
         """
         self._thread.call(lambda: self._users.drop_old_password(name))
 

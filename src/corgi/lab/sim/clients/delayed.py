@@ -126,7 +126,7 @@ class DelayedMessages:
         """Cancel all pending timers."""
         values = {id_: value for value, id_ in self.timers.items()}
         with suppress(CorgiError):  # the caller retries
-            for timer in (await Timers(machine.shell).list(self._topic, most=10_000)).next:
+            for timer in (await Timers(machine.shell).list(self._topic, limit=10_000)).next:
                 value = values.get(bytes.fromhex(timer.id.rpartition("/")[2]), b"")
                 self._nameless_cancelled |= not value
                 await self._cancel(timer, value)

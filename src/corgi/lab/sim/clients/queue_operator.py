@@ -121,7 +121,7 @@ class QueueOperator:
         record, began, time = topic.record(partition), self._world.now, topic.context.time
         stored = {offset for offset, message in record.messages.items() if message.key == key.encode()}
         acknowledged = stored & {send.offset for send in topic.history.sends if send.partition.number == partition}
-        found = [message.offset for message in await queues.peek(TOPIC, key, group=group, most=PEEKED)]
+        found = [message.offset for message in await queues.peek(TOPIC, key, group=group, limit=PEEKED)]
         waiting = [offset for offset in sorted(acknowledged) if not topic.is_done(group, partition, offset)]
         missed = [offset for offset in waiting if offset not in found and (not found or offset < found[-1])]
         if topic.deleted_at < inf:  # a delayed copy of that request can take effect at any time
