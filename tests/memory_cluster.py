@@ -166,6 +166,7 @@ class Cluster:
         rise_after_s: float = RISE_AFTER_S,
         founders: int = 0,
         retention_interval_s: float = 1.0,
+        level: Level = levels.SERVED,
     ) -> None:
         """Start the nodes. Messages that tests store in `__events` are kept for at most ``retention_interval_s``."""
         self.clock = TestClock()
@@ -173,6 +174,7 @@ class Cluster:
         self.wrong_ms = wrong_ms or {}
         self.versions = dict(versions or {})  # the versions that nodes on an older release present to their peers
         self.levels: dict[NodeId, tuple[Level, frozenset[NodeId]]] = {}  # the feature level in each data folder
+        self.first_level = level  # in a data folder that has recorded no other
         self.rise_after_s = rise_after_s
         self.members = tuple(NodeId(n) for n in range(1, nodes + 1))
         self.founders = self.members[:founders]
@@ -223,8 +225,8 @@ class Cluster:
             groups=self.group_count,
             recovering=recovering,
             memory_groups=self.memory_groups,
-            level=self.levels.get(member, (levels.FIRST, ()))[0],
-            gone=tuple(self.levels.get(member, (levels.FIRST, ()))[1]),
+            level=self.levels.get(member, (self.first_level, ()))[0],
+            gone=tuple(self.levels.get(member, (self.first_level, ()))[1]),
             rise_after_s=self.rise_after_s,
             clock_hold_s=self.clock_hold_s,
             memory_lost=self.memory_lost.get(member, ""),
@@ -375,7 +377,7 @@ class Cluster:
         """Activate the newest feature level without the usual wait."""
         self.nodes[min(self.nodes)].membership.levels.raise_now(())
         self.run(3.0)
-        assert all(group.level == levels.NEWEST for node in self.nodes.values() for group in node.groups)
+        assert all(group.reached_level == levels.NEWEST for node in self.nodes.values() for group in node.groups)
 
     def request(
         self,

@@ -10,7 +10,7 @@ from typing import Any
 from corgi.base.command import Buffer, CommandKind, encode_append, encode_command
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
-from corgi.base.levels import Level, require
+from corgi.base.levels import SERVED, Level, require
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
@@ -149,7 +149,8 @@ class ServingGroup(SimpleNamespace):
 
     is_serving = True
     backlog = SimpleNamespace(limited_until=0.0, admits=lambda *_: True)
-    level = property(lambda self: self.machine.level)
+    is_gated = False
+    level = reached_level = property(lambda self: self.machine.level)
     epoch = property(lambda self: self.machine.epoch)
 
 
@@ -235,6 +236,8 @@ class OneNode:
             )
             for number in range(groups)
         ]
+        for group in self.groups:
+            group.machine.level = SERVED
         self.changes = GroupChanges(self.groups)
         self.meta: Any = self.groups[0].machine
         self.incarnations: dict[NodeId, bytes] = {}
@@ -242,7 +245,7 @@ class OneNode:
         self.disk_space = SimpleNamespace(
             restricted=set(), spent=lambda _: False, is_full=lambda _: False, full=False, history_limits=dict
         )
-        self.recorded_level = self.options.level
+        self.recorded_level = max(self.options.level, SERVED)
         self.storage = SimpleNamespace(
             snapshots=SimpleNamespace(gauges=dict), repairs=SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
         )
@@ -253,7 +256,7 @@ class OneNode:
             levels=FeatureLevels(self, self, None, bool),  # type: ignore[arg-type]
         )
         self.detector = FailureDetector(self.options.node, self.options.members, SUSPICION_S, self)
-        self.network = Links(SimpleNamespace(bytes_queued=lambda _: 0), self, self.options, lambda: 1)
+        self.network = Links(SimpleNamespace(bytes_queued=lambda _: 0), self, self.options)
         self.election = SimpleNamespace(progress=Progress(self, self.detector, list))  # type: ignore[arg-type]
         self.random = random.Random(1)
         self.scopes = Scopes(self)

@@ -17,6 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
+SERVED = Level(9)  # a Paxos group serves only from this level on (``broker/replication/gate``)
 NEWEST = Level(11)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
@@ -179,6 +180,15 @@ def not_active(feature: str, needed: Level) -> CorgiError:
         "unsupported-version",
         f"feature level {needed} is required for {feature}; once all nodes are upgraded, activate it with: "
         "corgi cluster level --raise",
+    )
+
+
+def not_served() -> CorgiError:
+    """Return the error of a node that waits for SERVED. Clients retry it."""
+    return CorgiError(
+        "unsettled",
+        f"the cluster serves from feature level {SERVED} on, which this node has not seen yet. It rises when all "
+        "members are connected: start them, or name a lost one with: corgi cluster level --raise --gone NODE",
     )
 
 

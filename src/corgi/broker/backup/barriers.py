@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import SLOTS_MAX
@@ -74,7 +73,7 @@ class CutBarriers:
             return True  # a duplicate
         if tenure is None or not (group.replica.leading and tenure.proposes) or len(tenure.flights) > SLOTS_MAX - 2:
             return False
-        if group.machine.level < levels.BACKUPS or now < self._rest_until.get(group.id, now):
+        if group.is_gated or now < self._rest_until.get(group.id, now):
             return False
         if pending is not None:
             self._forget(group)

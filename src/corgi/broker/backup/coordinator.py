@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
@@ -92,7 +91,7 @@ class CutCoordinator:
         ctx = self._ctx
         request.leaders = {number: ctx.groups[number].replica.leader for number in ctx.options.durable}
         for number, leader in request.leaders.items():
-            if not self._is_reachable(leader) or ctx.groups[number].level < levels.BACKUPS:
+            if not self._is_reachable(leader) or ctx.groups[number].is_gated:
                 request.failure = CorgiError("no-quorum", f"Paxos group {number} has no leader that can take a backup")
                 request.due = now + RETRY_S
                 return
@@ -112,7 +111,7 @@ class CutCoordinator:
         ctx = self._ctx
         topics = [topic for topic in ctx.meta.topics.by_id.values() if topic.settings.in_memory]
         used = [ctx.groups[number] for number in ctx.options.memory if any(one.partitions_in(number) for one in topics)]
-        leaders = {group.id: group.replica.leader for group in used if group.level >= levels.MEMORY_CUTS}
+        leaders = {group.id: group.replica.leader for group in used if not group.is_gated}
         return {number: leader for number, leader in leaders.items() if self._is_reachable(leader)}
 
     def _ask(self, request: _Request, step: CutStep, due: float) -> None:

@@ -10,12 +10,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import admin_only
 from corgi.broker.backup.barriers import CutBarriers
 from corgi.broker.backup.coordinator import CutCoordinator
@@ -113,7 +112,6 @@ class Backups(Service):
     @handles(
         TakeCut,
         permission=admin_only,
-        feature=Feature(levels.BACKUPS, "backups"),
         audit=lambda *_: ("create-backup", "", ""),
     )
     def _take(self, client: ClientSession, correlation: int, message: TakeCut) -> None:
@@ -169,18 +167,13 @@ class Backups(Service):
     @handles(
         ResumeRestored,
         permission=admin_only,
-        feature=Feature(levels.BACKUPS, "backups"),
         audit=lambda *_: ("resume-restored", "", ""),
     )
     async def _resume(self, client: ClientSession, message: ResumeRestored) -> ResumeRestoredReply:
         patience_s = timeout_s(message.timeout_ms)
         commands = []
         memory = [self._ctx.groups[number] for number in self._ctx.options.memory]
-        paused = [
-            one.id
-            for one in memory
-            if one.level >= levels.MEMORY_CUTS and (one.machine.backups.paused or not one.is_serving)
-        ]
+        paused = [one.id for one in memory if not one.is_gated and (one.machine.backups.paused or not one.is_serving)]
         for group in (*self._ctx.options.durable, *paused):
             command: Future[None] = Future()
             commands.append(command)

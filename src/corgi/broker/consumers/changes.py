@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
@@ -165,11 +164,6 @@ class GroupChanges:
                 sets.append((topic, partition, offset))
             if topic in subscribing or topic not in settling:
                 cursors.append((topic, partition, offset))
-        lowest = min([self._host.groups[numbers[one[:2]]].level for one in sets], default=levels.NEWEST)
-        if lowest < levels.LARGE_RETRY_TABLES:
-            if any(topic in settling for topic, _, _ in sets):
-                self._host.require_level(lowest, levels.LARGE_RETRY_TABLES, "resetting a consumer group of queues")
-            sets = []
         self._check_own([(numbers[one[:2]], SettledKey(name, *one[:2])) for one in sets])
         self._check_not_frozen([topic for topic, _ in numbers])
         _check_unlocked(partitions.all())
@@ -179,13 +173,11 @@ class GroupChanges:
         return StoredReset(name, reset_number, token, timeout_ms, max(group.slices, 1), tuple(cursors), tuple(sets))
 
     async def _next_reset_number(self, name: str, groups: Collection[GroupId], timeout_s: float) -> int:
-        """Return a number above all that these Paxos groups have stored, or NO_RESET if a feature level is too low.
+        """Return a number above all that these Paxos groups have stored.
 
         The home cannot count, because an accepted loss or a recovery may have removed its latest records.
         """
-        home = self._terms.begun(name).group
-        if any(self._host.groups[number].level < levels.ORDERED_RESETS for number in (home, *groups)):
-            return NO_RESET
+        self._terms.begun(name)
         stored = await self._queries.query(None, RESET_NUMBERS, dict.fromkeys(sorted(groups), name), timeout_s)
         stored.check()
         return max(stored.all(), default=NO_RESET) + 1

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from corgi.base import levels
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
@@ -177,7 +176,7 @@ class Commits(Service):
         record = CheckpointRecord(
             entry.owner_epoch, message.member, entry.offset, entry.ranges, entry.metadata, entry.reset
         )
-        if entry.detail is not None and self._host.groups[group].level >= levels.TRACE_NOTES:
+        if entry.detail is not None:
             record = with_detail(record, entry.detail)
         return encode_checkpoint(key, record, self._host.wall_ms())
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession, Message
-from corgi.broker.consumers.assignment import RANGE, Unit
+from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, KafkaHeartbeat, Member
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.member_epochs import NO_OWNER_EPOCH, MemberEpochs
@@ -174,7 +174,6 @@ class ConsumerMembers:
         named = before.named_topics if request.topics is None else tuple(sorted(set(request.topics)))
         topics = named
         if pattern:
-            self._configs.require_level_3(call.group, "subscribing by pattern")
             matches = self._patterns.matches(pattern, call.scanned.finish)
             if matches is None:
                 return None
@@ -195,21 +194,10 @@ class ConsumerMembers:
             owned=(),
             pattern=pattern,
             named=named if pattern else (),
-            assignor=self._assignor(call, before),
+            assignor=before.assignor if call.request.assignor is None else call.request.assignor,
             heartbeat_ms=timing.heartbeat_ms,
             assignment_interval_ms=timing.assignment_interval_ms,
         )
-
-    def _assignor(self, call: _Call, before: StoredMember) -> str:
-        assignor = before.assignor if call.request.assignor is None else call.request.assignor
-        try:
-            if assignor:
-                self._configs.require_level_3(call.group, f"the {assignor} assignor")
-        except CorgiError:
-            if assignor == RANGE:
-                raise
-            return ""  # below level 3 every group is uniform, and the preference cannot be stored
-        return assignor
 
     def _keep_topics(self, topics: tuple[str, ...]) -> tuple[str, ...]:
         """New matches would exceed a limit. An error would stop the consumer, so it keeps the topics that it has."""

@@ -199,8 +199,6 @@ class Coordinator(Service):
             return
         for term in self._terms.all():
             term.dirty.update(dict.fromkeys(term.asking))
-            if term.begun and term.groups and self._clients and not term.fence.complete:
-                term.late_transfers.poll(now)
         if not self._unchecked:
             self._unchecked = [(term, group) for term in self._terms.all() for group in term.groups.values()]
         patrol_s = PATROL_S * (1 + len(self._unchecked) // GROUPS_PER_CHECK)
@@ -342,7 +340,7 @@ class Coordinator(Service):
 
     def _check_limits(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
         """Raise "too-many-members", "too-many-groups" or "too-many-partitions" if the heartbeat exceeds a limit."""
-        has_space = group.has_space_for(message, self._host.groups[term.group].level)
+        has_space = group.has_space_for(message)
         if known and group.members[message.member].stored.topics == message.topics and has_space:
             return
         if not known and len(group.members) >= MEMBERS_MAX:
@@ -534,9 +532,9 @@ class Coordinator(Service):
         epoch = group.epoch + 1
         level = self._host.groups[term.group].level
         stored = StoredGroup(max(group.slices, 1), epoch, members)
-        body = encode_members(replace(stored, first_partitions=group.first_partitions.counts()), level)
+        body = encode_members(replace(stored, first_partitions=group.first_partitions.counts()))
         if len(body) > group_bytes_max(level):  # the members have priority
-            body = encode_members(stored, level)
+            body = encode_members(stored)
         covered = len(term.joining.get(name, ()))  # later heartbeats wait for the next write
         term.saving.add(name)
         try:

@@ -2,8 +2,8 @@
 
 Workers of queues join at the leaders of their partitions, so the coordinator alone cannot keep a group empty:
 
-1. Fence. It writes a fence record in its own Paxos group, and then in each one with progress. Joins are retried,
-   and from feature level 9 commits too.
+1. Fence. It writes a fence record in its own Paxos group, and then in each one with progress. Joins and commits
+   are retried.
 2. Decide. If the group is still empty, it marks its own fence as decided.
 3. Delete the filters, the progress and the group's record.
 4. Lift its own fence, and then the others. A refusal continues here from step 2.
@@ -22,7 +22,6 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, Ballot, GroupId
@@ -79,7 +78,7 @@ class GroupDeletions:
     ) -> None:
         """Delete a group that has no members, along with its cursors, settled sets and filters.
 
-        ``condition`` is checked just before the decision. It needs feature level 9, where fences stop commits.
+        ``condition`` is checked just before the decision.
         With ``drops_pending``, the offsets in open transactions of Kafka producers are deleted too.
         Raises the errors of ``Coordinator.group`` and ``GroupChanges.check_deletable``, and "outcome-unknown".
         """
@@ -92,10 +91,6 @@ class GroupDeletions:
         if not self._filters.topics_of(name):
             self._coordinator.group(name, places)
         deletion = StoredDeletion(name, self._paxos_groups(term, name, places))
-        if any(self._host.groups[number].level < levels.DELETION_FENCES for number in deletion.paxos_groups):
-            with _past_refusal(name):
-                await self._delete_unfenced(name, places, timeout_s)
-            return
         with self._attending(term.group, name):
             fences: Fences = {}
             deciding = self._decide(term, deletion, fences, timeout_s, condition, drops_pending=drops_pending)
@@ -215,15 +210,6 @@ class GroupDeletions:
             yield
         finally:
             self._attended.remove((number, name))
-
-    async def _delete_unfenced(self, name: str, places: GroupProgress, timeout_s: float) -> None:
-        """Delete a group below feature level 8, where a worker that joins meanwhile can stop the deletion halfway."""
-        await self._changes.erase(name, places, {}, timeout_s)
-        if self._filters.topics_of(name):
-            await self._filters.remove_all(name, round(timeout_s * 1000))
-            places = await self._coordinator.query_progress(None, name)  # the filters may have created sets again
-            self._changes.check_deletable(name, places)
-            await self._changes.erase(name, places, {}, timeout_s)
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """How many partitions each topic had when a consumer group started to consume it.
 
 A partition with a higher number was added later, so its owners read it from its first message, whatever their
-``start``. The counts are in the group's record from feature level 9 on.
+``start``. The counts are in the group's record.
 """
 
 from __future__ import annotations

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import ASSIGNORS, RANGE, STEP, Unit, assigning, assigning_ranges
 from corgi.broker.consumers.first_partitions import FirstPartitions
@@ -152,13 +151,13 @@ class ConsumerGroup:
 
     # -- members --------------------------------------------------------------------------------------------------
 
-    def has_space_for(self, message: GroupHeartbeat, level: Level) -> bool:
+    def has_space_for(self, message: GroupHeartbeat) -> bool:
         """Return whether the group's record stays within its size limit after this heartbeat."""
         known = self.members.get(message.member)
         stored = _stored(message)
         if known is not None and known.stored == stored:
             return True
-        return self.size.admits(_size_of(stored), known.size if known else None, level, record_bytes_max(level))
+        return self.size.admits(_size_of(stored), known.size if known else None, record_bytes_max())
 
     def heard(self, message: GroupHeartbeat, session: ClientSession, now: float) -> bool:
         """Process the heartbeat of a new or existing member. Return whether the group's record must change."""
@@ -473,7 +472,7 @@ class ConsumerGroup:
     def expire(self, now: float, patrol_s: float = PATROL_S) -> None:
         """Queue overdue revocations and failed transfers for a check.
 
-        Every ``patrol_s``, also verify some owners, because ``late_transfers`` may have found others.
+        Every ``patrol_s``, also verify some owners, because a query may have found others.
         """
         self._to_check.update(self._failed)
         self._failed.clear()

@@ -4,7 +4,7 @@ The record under a share group's name holds only its settings. The record of a c
 coordinator, which rewrites it whenever the members change. The ``consumer.*`` settings therefore have a record of their
 own, in the same Paxos group (``records.settings_key``).
 
-From feature level 8, the write that replaces a share group's record by a consumer group's also moves the settings to
+The write that replaces a share group's record by a consumer group's also moves the settings to
 ``records.share_settings_key`` (``Terms.write``). Invariant: that record exists only beside a consumer group's.
 """
 
@@ -14,11 +14,9 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import OK, TIMEOUT, CorgiError
+from corgi.base.errors import OK, TIMEOUT
 from corgi.base.ids import GROUPS, GroupId, TopicId
-from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import SHARES, ShareRecord
@@ -38,7 +36,6 @@ from corgi.broker.service.group_settings import (
     ShareSettings,
     check_combination,
     check_setting,
-    needs_level_3,
     settings_of,
     timing_of,
 )
@@ -83,15 +80,11 @@ def _version(record: ShareRecord | None) -> int:
 
 
 class GroupConfigs:
-    """Reads and changes group settings, on any node.
+    """Reads and changes group settings, on any node."""
 
-    ``target_level`` returns the feature level that the cluster has, or is being raised to.
-    """
-
-    def __init__(self, host: ServiceHost, queries: Queries, sleeps: Sleeps, target_level: Callable[[], Level]) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, sleeps: Sleeps) -> None:
         self._host = host
         self._queries = queries
-        self._target_level = target_level
         self._cached: ExpiringCache[str, _Cached] = ExpiringCache(host.clock, inf)
         self._requested: ExpiringCache[str, bool] = ExpiringCache(host.clock, REFRESH_S)
         self._sleeps = sleeps
@@ -146,15 +139,10 @@ class GroupConfigs:
 
     async def has_roster(self, name: str) -> bool:
         """Return whether members of this share group are stored. Raises the error of its Paxos group."""
-        if self._target_level() < levels.SHARE_ROSTERS:
-            return False
         return await self._queries.query_one(SHARES, self._home(name), [roster_key(name)], SUBMIT_TIMEOUT_S) is not None
 
     async def configure(self, name: str, changes: Changes, *, validate_only: bool = False) -> None:
-        """Apply all of the changes or none.
-
-        Retries while another change gets in first, or while the cluster is being raised to the level that is needed.
-        """
+        """Apply all of the changes or none. Retries while another change gets in first."""
         check_group_name(name)
         deadline = Deadline(self._host, RETRY_FOR_S)
         while (failure := await failure_of(self._attempt(name, changes, validate_only=validate_only))) is not None:
@@ -168,10 +156,6 @@ class GroupConfigs:
         if body is not None and not validate_only:
             await write(self._host, home, CommandKind.DATA, body, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED)
 
-    def require_level_3(self, name: str, feature: str) -> None:
-        """Raise "unsupported-version" unless the group may use ``feature``; "unsettled" if it soon may."""
-        self._host.require_level(self._host.groups[self._home(name)].level, levels.GROUP_SETTINGS, feature)
-
     def _command(self, name: str, changes: Changes, records: Mapping[str, ShareRecord]) -> bytes | None:
         """Return the command that stores the changes, or None if they change nothing. Raises CorgiError."""
         appends: list[tuple[TopicId, int, Buffer]] = []
@@ -182,24 +166,19 @@ class GroupConfigs:
             record = records.get(key)
             before = {} if record is None else record.settings or {}
             mine = {one: value for one, value in changes.items() if one.startswith(CONSUMER) == of_consumers}
-            after = self._checked(name, {**before, **mine})
+            after = self._checked({**before, **mine})
             if after == before:
                 continue
             if key == share_settings_key(name):
-                if self._host.groups[self._home(name)].level < levels.SHARE_SETTINGS:
-                    raise CorgiError("inconsistent-protocol", f"{name!r} is a consumer group, not a share group")
                 guards.append(guard_group_at(name, _version(own)))  # the group may be deleted meanwhile
             body = encode_record(StoredShare(after)) if after or key == name else None
             appends.append((GROUPS, int(self._home(name)), encode_group(key, body, self._host.wall_ms())))
             guards.append(guard_group_at(key, _version(record)))
         return encode_data(appends, guards) if appends else None
 
-    def _checked(self, name: str, settings: Changes) -> dict[str, str]:
+    def _checked(self, settings: Changes) -> dict[str, str]:
         stored = {key: check_setting(key, value) for key, value in settings.items() if value is not None}
         check_combination(stored)
-        for key, value in stored.items():
-            if needs_level_3(key, value):
-                self.require_level_3(name, f"{key}={value}")
         return stored
 
     def _cache(self, name: str, records: list[ShareRecord | None]) -> ShareSettings:

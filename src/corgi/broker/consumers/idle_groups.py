@@ -15,13 +15,12 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.base.setting_values import UNLIMITED
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in, on_group
 from corgi.broker.consumers import rules
 from corgi.broker.consumers.deletions import Filters, GroupDeletions
@@ -41,8 +40,6 @@ from corgi.wire import group_messages as g
 SCAN_S_MAX = 3_600.0
 SCANS_PER_EXPIRY = 10
 SCAN_TIMEOUT_S = 60.0
-
-_FEATURE = Feature(levels.IDLE_GROUPS, "finding idle consumer groups")
 
 
 class IdleGroups(Service):
@@ -66,13 +63,13 @@ class IdleGroups(Service):
         self._scanned_at = -inf
         self._is_scanning = False
 
-    @handles(g.ListIdleGroups, permission=logged_in, feature=_FEATURE, reply_filter=rules.visible_idle_groups)
+    @handles(g.ListIdleGroups, permission=logged_in, reply_filter=rules.visible_idle_groups)
     async def list_idle(self, client: ClientSession, message: g.ListIdleGroups) -> g.ListIdleGroupsReply:
         found = await self._idle_ms(client, IdlenessOf(), timeout_s(message.timeout_ms))
         idle = [g.IdleGroupInfo(name, idle_ms) for name, idle_ms in found.items() if idle_ms >= message.idle_ms]
         return g.ListIdleGroupsReply(OK, "", tuple(idle))
 
-    @handles(g.DeleteIdleGroup, permission=on_group(Operation.DELETE), feature=_FEATURE, audit=rules.audit_delete)
+    @handles(g.DeleteIdleGroup, permission=on_group(Operation.DELETE), audit=rules.audit_delete)
     async def delete_idle(self, _client: ClientSession, message: g.DeleteIdleGroup) -> g.DeleteIdleGroupReply:
         await self._delete(message.group, message.idle_ms, timeout_s(message.timeout_ms))
         return g.DeleteIdleGroupReply(OK, "")
@@ -88,7 +85,7 @@ class IdleGroups(Service):
     async def _scan(self) -> None:
         """Delete the expired groups, one at a time. After an error, the next scan tries again."""
         homes = tuple([GroupId(group.id) for group in self._host.groups if group.replica.leading])
-        if not homes or self._host.meta.level < levels.IDLE_GROUPS:
+        if not homes:
             return
         self._is_scanning = True
         try:

@@ -17,7 +17,6 @@ from collections.abc import Iterator
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.part_names import holds_letters
 from corgi.broker.consumers.records import (
@@ -54,7 +53,7 @@ class Idleness(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class IdlenessReader:
-    """Answers the query ``kind``, from feature level 9 on."""
+    """Answers the query ``kind``."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
@@ -108,7 +107,7 @@ class IdlenessReader:
         return self._since(group, name, cursors.committed_ms.get(name, 0)) if name in cursors.groups() else None
 
     def _since(self, group: PaxosGroup, name: str, used_ms: int) -> Idleness:
-        if group.level < levels.IDLE_GROUPS or group.machine.backups.paused:
+        if group.is_gated or group.machine.backups.paused:
             return Idleness(name)
         since_ms = max(used_ms, group.machine.consumer_groups.idle_from_ms)
         return Idleness(name, max(self._host.elapsed_ms(group.id) - since_ms, 0))

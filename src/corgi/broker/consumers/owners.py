@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
@@ -145,8 +144,7 @@ class Owners:
         """
         name = wanted.group
         unit = (TopicId(wanted.topic), wanted.partition, wanted.slice)
-        beside_pending = wanted.beside_pending and self._host.groups[number].level >= levels.KAFKA_OFFSETS
-        body = encode_owner(replace(wanted, term=self._fence.term, beside_pending=beside_pending))
+        body = encode_owner(replace(wanted, term=self._fence.term))
         self._in_flight[name] += 1
         try:
             await write(self._host, number, CommandKind.OWNER, body, timeout_s=timeout_s, fence=Unfenced.GUARDED)
@@ -178,20 +176,6 @@ class Owners:
                 cursor = cursors.get(slice_)
                 self._put(name, unit, None if cursor is None else Cursor(cursor.owner_epoch, cursor.member))
         return not results.errors
-
-    def adopter(self) -> Callable[[Held], int]:
-        """Return a function that adopts the later owners in the answer to a query sent now, and returns its cost."""
-        begun = self._changes
-
-        def adopt(held: Held) -> int:
-            for topic, partition, slice_, epoch, member in held.units:
-                unit = topic, partition, slice_
-                later = epoch > self.get(held.group, unit).owner_epoch
-                if later and self._changed.get((held.group, unit), self._pruned) <= begun:
-                    self._put(held.group, unit, Cursor(epoch, member))
-            return len(held.units)
-
-        return adopt
 
     @property
     def _topics(self) -> Topics:

@@ -295,5 +295,5 @@ NAMES = QueryKind(3, NamesOf, Named, _names)
 HELD = QueryKind(5, NamesOf, Held, _held)
 OPEN = QueryKind(11, Partitions, Partitions, _open)
 SHARES = QueryKind(15, list[str], ShareRecord, _shares)
-RESET_NUMBERS = QueryKind(20, str, int, _reset_numbers)  # since levels.ORDERED_RESETS
+RESET_NUMBERS = QueryKind(20, str, int, _reset_numbers)
 KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES, RESET_NUMBERS)

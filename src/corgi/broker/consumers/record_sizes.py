@@ -1,6 +1,6 @@
 """The size of a consumer group's record, kept up to date as members come and go, and its limits.
 
-From feature level 9 the record has each distinct subscription once. The members together are limited as well, because
+The record has each distinct subscription once. The members together are limited as well, because
 a description of the group, and the JoinGroup response for its leader, repeat the subscription of each.
 """
 
@@ -10,10 +10,8 @@ from collections import Counter
 from collections.abc import Collection, Hashable
 from typing import Generic, NamedTuple, TypeVar
 
-from corgi.base import levels
-from corgi.base.levels import Level
 from corgi.base.limits import CLIENT_OUTPUT_MAX, MIB
-from corgi.core.state.consumer_groups import group_bytes_max
+from corgi.core.state import consumer_groups
 
 MEMBERS_BYTES_MAX = 48 * MIB  # all members of a group, each with a copy of its subscription
 HEAD_BYTES = 4096  # of a record, for the fields that describe the group
@@ -70,22 +68,18 @@ class RecordSize(Generic[K]):
                 del self._users[subscription], self._first[subscription]
                 self.shared_bytes -= size + REFERENCE_BYTES
 
-    def stored_bytes(self, level: Level) -> int:
-        """Return the bytes of the members in a record of this feature level."""
-        return self.shared_bytes if level >= levels.SHARED_SUBSCRIPTIONS else self.full_bytes
-
-    def admits(self, new: MemberSize[K], replaced: MemberSize[K] | None, level: Level, bytes_max: int) -> bool:
+    def admits(self, new: MemberSize[K], replaced: MemberSize[K] | None, bytes_max: int) -> bool:
         """Return whether the members stay within ``bytes_max`` in the record, and within their own limit."""
         self.add(new)
         if replaced is not None:
             self.remove(replaced)
-        fits = self.stored_bytes(level) <= bytes_max and self.full_bytes <= MEMBERS_BYTES_MAX
+        fits = self.shared_bytes <= bytes_max and self.full_bytes <= MEMBERS_BYTES_MAX
         if replaced is not None:
             self.add(replaced)
         self.remove(new)
         return fits
 
 
-def record_bytes_max(level: Level) -> int:
+def record_bytes_max() -> int:
     """Return the space for all members in a record."""
-    return group_bytes_max(level) - HEAD_BYTES
+    return consumer_groups.GROUP_BYTES_MAX - HEAD_BYTES

@@ -3,7 +3,7 @@
 The first element is the format, and new fields are only ever appended. A record that this release cannot decode is read
 as None, and the group's members rejoin.
 
-From feature level 9, a group with members is written in a packed format, which has each distinct subscription once.
+A group with members is written in a packed format, which has each distinct subscription once.
 ``decode_record`` unpacks it.
 """
 
@@ -14,15 +14,11 @@ from functools import lru_cache
 from hashlib import sha256
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.base.levels import Level
 from corgi.core.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
-
-_LEVEL_2_MEMBER_FIELDS = 6
 
 Position = tuple[TopicId, int, Offset]  # with the partition
 
@@ -62,8 +58,8 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True, cache_hash=True
 class StoredMember(msgspec.Struct, frozen=True, array_like=True):
     """The part of a member that survives a change of coordinator.
 
-    With a ``pattern``, ``topics`` is the union of its matches and the ``named`` topics. The last three fields are set
-    only from feature level 3 on, and ``encode_members`` leaves them out while they are empty.
+    With a ``pattern``, ``topics`` is the union of its matches and the ``named`` topics. Old records lack the last
+    three fields.
     """
 
     member: str
@@ -130,14 +126,14 @@ class StoredShare(msgspec.Struct, frozen=True, array_like=True, tag=3, tag_field
 
 
 class StoredRoster(msgspec.Struct, frozen=True, array_like=True, tag=4, tag_field="format"):
-    """The digests of a share group's member ids, from feature level 7 on."""
+    """The digests of a share group's member ids."""
 
     group: str
     members: tuple[bytes, ...]
 
 
 class StoredDeletion(msgspec.Struct, frozen=True, array_like=True, tag=5, tag_field="format"):
-    """The fence of a consumer group that is being deleted in these ``paxos_groups``, from feature level 8 on."""
+    """The fence of a consumer group that is being deleted in these ``paxos_groups``."""
 
     group: str
     paxos_groups: tuple[GroupId, ...]
@@ -145,10 +141,10 @@ class StoredDeletion(msgspec.Struct, frozen=True, array_like=True, tag=5, tag_fi
 
 
 class StoredReset(msgspec.Struct, frozen=True, array_like=True, tag=8, tag_field="format"):
-    """A reset that is decided and not complete, from feature level 9 on.
+    """A reset that is decided and not complete.
 
     It moves all ``slices`` of the ``cursors``, and the settled ``sets``. Its client waits for at most ``timeout_ms``.
-    Its ``number`` is higher than any that those have stored. Below that level it is NO_RESET, and nothing is stored.
+    Its ``number`` is higher than any that those have stored.
     """
 
     group: str
@@ -173,7 +169,7 @@ class _PackedMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _PackedGroup(msgspec.Struct, frozen=True, array_like=True, tag=6, tag_field="format"):
-    """A ``StoredGroup``, from feature level 9 on."""
+    """A ``StoredGroup``."""
 
     slices: int
     epoch: int
@@ -183,7 +179,7 @@ class _PackedGroup(msgspec.Struct, frozen=True, array_like=True, tag=6, tag_fiel
 
 
 class _PackedClassic(msgspec.Struct, frozen=True, array_like=True, tag=7, tag_field="format"):
-    """A ``StoredClassic`` whose members' metadata lacks its start, from feature level 9 on.
+    """A ``StoredClassic`` whose members' metadata lacks its start.
 
     ``references`` has an index into ``prefixes`` for each protocol of each member.
     """
@@ -200,19 +196,13 @@ _decode = msgspec.msgpack.Decoder(Stored | _PackedGroup | _PackedClassic).decode
 _decode_settings = msgspec.msgpack.Decoder(StoredShare).decode
 
 
-def encode_members(group: StoredGroup, level: Level) -> bytes:
-    """Encode a group's record. Members that use nothing of feature level 3 get the bytes that release 0.2.0 writes."""
-    if group.members and level >= levels.SHARED_SUBSCRIPTIONS:
-        return encode_record(_packed(group))
-    members = [one if one.assignor or one.pattern else astuple(one)[:_LEVEL_2_MEMBER_FIELDS] for one in group.members]
-    if level < levels.FIRST_PARTITIONS:  # an array-like struct would also write its empty last field
-        return encode_record([group.__struct_config__.tag, group.slices, group.epoch, members])
-    return encode_record(replace(group, members=members))
+def encode_members(group: StoredGroup) -> bytes:
+    return encode_record(_packed(group) if group.members else group)
 
 
-def encode_classic(group: StoredClassic, prefixes: Sequence[Sequence[bytes]], level: Level) -> bytes:
+def encode_classic(group: StoredClassic, prefixes: Sequence[Sequence[bytes]]) -> bytes:
     """Encode a classic group's record. ``prefixes`` has the ``topics_prefix`` of each protocol of each member."""
-    if not group.members or level < levels.SHARED_SUBSCRIPTIONS:
+    if not group.members:
         return encode_record(group)
     indexes: dict[bytes, int] = {}
     members, references = [], []

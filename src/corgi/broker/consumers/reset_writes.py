@@ -1,4 +1,4 @@
-"""The writes of a reset, at every feature level.
+"""The writes of a reset.
 
 A cursor is first revoked by an OWNER command that has no member and the next owner epoch. Its checkpoint is then
 written under that epoch, so a concurrent transfer makes it fail. A settled set needs one record.
@@ -31,7 +31,7 @@ from corgi.core.state.settlement_records import SettledKey, Settlement, encode_s
 ROUND_UNITS_MAX = 128  # reset together, so that applying their commands does not block the event loop
 
 # Appends a batch to `__checkpoints`, unless this reset has already changed that cursor or settled set.
-AppendOnce = Callable[[GroupId, CursorKey | SettledKey, bytes], Coroutine[Any, None, None]]
+AppendOnce = Callable[[GroupId, bytes], Coroutine[Any, None, None]]
 
 
 class Target(NamedTuple):
@@ -112,9 +112,9 @@ async def _write(host: ServiceHost, term: Term, target: Target, append_once: App
     number = host.meta.topics.group_of(key.topic, key.partition)
     if isinstance(key, SettledKey):
         settlement = Settlement(cause=Cause.RESET, reset=offset)
-        await append_once(number, key, encode_settlement(key, settlement, host.wall_ms(), host.meta.level))
+        await append_once(number, encode_settlement(key, settlement, host.wall_ms(), host.meta.level))
         return
     epoch = term.owners.get(key.group, target.unit).owner_epoch + 1
     revocation = host.driver.start(term.owners.transfer(number, Owner(*key, epoch, ""), SUBMIT_TIMEOUT_S))
     batch = encode_checkpoint(key, CheckpointRecord(epoch, "", offset, reset=True), host.wall_ms())
-    await all_applied([revocation, host.driver.start(append_once(number, key, batch))])
+    await all_applied([revocation, host.driver.start(append_once(number, batch))])

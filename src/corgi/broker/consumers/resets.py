@@ -28,7 +28,6 @@ from corgi.base.ids import GROUPS, Ballot, GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.changes import GroupChanges, Items
 from corgi.broker.consumers.coordinator import Coordinator
-from corgi.broker.consumers.legacy_resets import LegacyResets
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.records import Position, StoredReset, decode_record, encode_record
 from corgi.broker.consumers.reset_writes import (
@@ -47,11 +46,10 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.core.state.commands import guard_group_at
 from corgi.core.state.consumer_groups import ABSENT, encode_group, fence_key, reset_key
-from corgi.core.state.cursors import NO_RESET, CursorKey, read_checkpoint
+from corgi.core.state.cursors import read_checkpoint
 from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
 from corgi.core.state.reset_steps import ResetStep
-from corgi.core.state.settlement_records import SettledKey
 
 RETRY_S = 0.05  # the first delay after a failed write; it doubles
 RETRY_S_MAX = 2.0
@@ -68,7 +66,6 @@ class GroupResets:
         self._terms = terms
         self._coordinator = coordinator
         self._changes = changes
-        self._legacy = LegacyResets(host)
         terms.when_begun.append(self._resume_all)
 
     async def reset(
@@ -96,8 +93,7 @@ class GroupResets:
         return [record for record in records if isinstance(record, StoredReset)]
 
     def _has_completed(self, term: Term, name: str, token: str) -> bool:
-        is_stored = self._host.groups[term.group].machine.dedup_ids.find(_dedup_id(name, token)) is not None
-        return is_stored or self._legacy.has_completed(name, token)
+        return self._host.groups[term.group].machine.dedup_ids.find(_dedup_id(name, token)) is not None
 
     def _start(self, term: Term, name: str, reset: Coroutine[Any, None, None]) -> Future[None]:
         """Run a reset, which can outlast its request, and make other requests wait until it has ended."""
@@ -112,11 +108,8 @@ class GroupResets:
             if deadline.passed:  # the client has given up, and may have changed the offsets since
                 raise CorgiError("timeout", f"the reset of {name!r} did not begin in time")
             with self._coordinator.barring(name, units_of(reset)):
-                if reset.number == NO_RESET:
-                    await self._legacy.write(term, reset)
-                else:
-                    await self._decide(term, reset)
-                    await self._complete(term, reset)
+                await self._decide(term, reset)
+                await self._complete(term, reset)
 
     def _resume_all(self, term: Term, _records: Records) -> None:
         for reset in self._open_resets(self._host.groups[term.group]):
@@ -194,9 +187,7 @@ class GroupResets:
         )  # fmt: skip
         return await failure_of(written)
 
-    async def _append_once(
-        self, term: Term, number: int, group: GroupId, _key: CursorKey | SettledKey, batch: bytes, *, promised: bool
-    ) -> None:
+    async def _append_once(self, term: Term, number: int, group: GroupId, batch: bytes, *, promised: bool) -> None:
         key, _ = read_checkpoint(batch)
         await append(self._host, group, batch, [data_record(ResetStep(key, number, term.fence.term, promised))])
 

@@ -4,14 +4,13 @@ Members keep fetching while their coordinator changes, and rejoin only at their 
 must not be deleted, nor be reset through Kafka's API. A roster has only digests of member ids, and is deleted with the
 last of them.
 
-Invariant: from feature level 7, a join succeeds only once the member is in the stored roster.
+Invariant: a join succeeds only once the member is in the stored roster.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
 
-from corgi.base import levels
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.records import StoredRoster, encode_record, roster_key
@@ -108,8 +107,7 @@ class ShareRosters:
                 _ = self._writes.join(roster, self._write, roster)
 
     def _needs_write(self, roster: _Roster) -> bool:
-        has_changed = frozenset(roster.members) != roster.saved
-        return has_changed and self._host.groups[roster.term.group].level >= levels.SHARE_ROSTERS
+        return frozenset(roster.members) != roster.saved
 
     async def _write(self, roster: _Roster) -> None:
         term, key = roster.term, roster_key(roster.name)

@@ -1,6 +1,6 @@
 """Recording a coordinator's term in the Paxos groups whose owners it reads (``state.coordinators``).
 
-Invariant: from feature level 5, a term reads owners only from Paxos groups that refuse the transfers of earlier terms.
+Invariant: a term reads owners only from Paxos groups that refuse the transfers of earlier terms.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from corgi.base.command import CommandKind
-from corgi.base.errors import NOT_LEADER, OK
+from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import GroupId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.fence import Unfenced
@@ -18,7 +18,6 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.waits import submit
 from corgi.core.state.commands import CoordinatorTerm, encode_coordinator_term
-from corgi.core.state.rules import UNSUPPORTED
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -28,35 +27,26 @@ class TermFence:
     """Queries Paxos groups on behalf of one term.
 
     Attributes:
-        term: None if the term began below feature level 5, and records nothing.
-        too_old: Paxos groups that could not record the term, because they had not reached that level yet.
         deposed: A Paxos group has recorded a later term.
     """
 
-    __slots__ = ("_host", "_queries", "_recorded", "deposed", "term", "too_old")
+    __slots__ = ("_host", "_queries", "_recorded", "deposed", "term")
 
-    def __init__(self, host: ServiceHost, queries: Queries, term: CoordinatorTerm | None) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, term: CoordinatorTerm) -> None:
         self._host = host
         self._queries = queries
         self._recorded: set[GroupId] = set()
         self.term = term
-        self.too_old: set[GroupId] = set()
         self.deposed = False
-
-    @property
-    def complete(self) -> bool:
-        """Whether no transfer of an earlier term can change what this one has read."""
-        return self.term is not None and not self.too_old
 
     async def query(
         self, kind: QueryKind[Q, R], asked: Mapping[GroupId, Q], timeout_s: float, *, topics: bool = False
     ) -> QueryResults[R]:
         """Like ``Queries.query``, after recording the term. A Paxos group that fails to record it is not queried."""
         recordings: dict[GroupId, Future[int]] = {}
-        if self.term is not None:
-            body = encode_coordinator_term(self.term)
-            for number in sorted(asked.keys() - self._recorded - self.too_old):
-                recordings[number] = self._host.driver.start(self._record(number, body, timeout_s))
+        body = encode_coordinator_term(self.term)
+        for number in sorted(asked.keys() - self._recorded):
+            recordings[number] = self._host.driver.start(self._record(number, body, timeout_s))
         errors: dict[GroupId, int] = {}
         for number, recording in recordings.items():
             if error := await recording:
@@ -77,9 +67,6 @@ class TermFence:
             frees_space=True,  # like a barrier, so that consumers can still read from full disks
             fence=Unfenced.GUARDED,
         )
-        if outcome.error == UNSUPPORTED:
-            self.too_old.add(number)
-            return OK
         if outcome.error == NOT_LEADER:
             self.deposed = True
         elif not outcome.error:

@@ -3,8 +3,7 @@
 The leader of a Paxos group coordinates the consumer groups in its `__groups` partition. A new coordinator first records
 its term in every Paxos group, and then asks that group's leader for the owners of its units, so that it knows all
 cursors. Requests wait until then. A stalled Paxos group is skipped, and its partitions are not assigned. A term ends,
-with all its operations, when the ballot changes, when a skipped Paxos group recovers, when another one stalls, or when
-a new feature level allows a term to be recorded.
+with all its operations, when the ballot changes, when a skipped Paxos group recovers, or when another one stalls.
 
 Invariant: nothing is coordinated in a term before it has begun or after it has ended.
 """
@@ -15,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, Ballot, GroupId
@@ -24,7 +22,6 @@ from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.member import NEVER
 from corgi.broker.consumers.classic.transfers import Transfers
 from corgi.broker.consumers.group import ConsumerGroup
-from corgi.broker.consumers.late_transfers import LateTransfers
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.protocol import topics_wanted_by_any
 from corgi.broker.consumers.queries import HELD, Held, NamesOf
@@ -77,7 +74,6 @@ class Term:
         ballot: int,
         fence: TermFence,
         owners: Owners,
-        late_transfers: LateTransfers,
         last_serial: int,
     ) -> None:
         """``last_serial`` is the last serial used by an earlier term in the same ballot."""
@@ -85,7 +81,6 @@ class Term:
         self.ballot = ballot
         self.fence = fence
         self.owners = owners
-        self.late_transfers = late_transfers
         self.begun = False  # true once every leader has been queried
         self.ended = False
         self.unseen: set[GroupId] = set()  # Paxos groups that were stalled when the term began
@@ -297,7 +292,7 @@ class Terms(Service):
         """Return the record that moves share settings out of a write's way, or deletes them with their group."""
         home = self._host.groups[term.group]
         kept = home.machine.consumer_groups.by_name.get(name)
-        if kept is None or home.level < levels.SHARE_SETTINGS:
+        if kept is None:
             return {}
         if deletes:
             return {share_settings_key(name): None}
@@ -316,7 +311,7 @@ class Terms(Service):
     def advance(self, now: float) -> None:
         """End terms whose ballot is over, and terms whose skipped Paxos groups have recovered."""
         for term in self.all():
-            if not self._is_current(term) or (term.begun and self._could_be_fenced(term)):
+            if not self._is_current(term):
                 self.end(term)
             elif term.unseen and self._host.clock.now() >= term.recheck_at:
                 term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
@@ -340,19 +335,13 @@ class Terms(Service):
         ballot = int(group.replica.ballot)
         self._started += 1
         named = CoordinatorTerm(host.options.groups, group.id, ballot, self._started)
-        fence = TermFence(host, self._queries, named if group.level >= levels.FENCED_TRANSFERS else None)
+        fence = TermFence(host, self._queries, named)
         owners = Owners(host, fence)
-        late_transfers = LateTransfers(host, self._queries, group.id, owners)
-        return Term(group.id, ballot, fence, owners, late_transfers, self._last_serials.get(group.id, 0))
+        return Term(group.id, ballot, fence, owners, self._last_serials.get(group.id, 0))
 
     def _is_current(self, term: Term) -> bool:
         replica = self._host.groups[term.group].replica
         return replica.leading and int(replica.ballot) == term.ballot and not term.fence.deposed
-
-    def _could_be_fenced(self, term: Term) -> bool:
-        """Return whether a Paxos group has reached the feature level that it lacked to record the term."""
-        too_old = (term.group,) if term.fence.term is None else term.fence.too_old
-        return any(self._host.groups[number].level >= levels.FENCED_TRANSFERS for number in too_old)
 
     async def _begin(self, term: Term) -> None:
         """Read the owners in all Paxos groups. If this returns before the term has begun, the term is ended."""

@@ -8,7 +8,6 @@ from hashlib import blake2b
 
 from msgspec.structs import asdict
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
@@ -16,7 +15,7 @@ from corgi.base.ids import DELAY, GroupId
 from corgi.base.job_results import token_of
 from corgi.base.origin_headers import UNIQUE
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
 from corgi.broker.delays.requests import TIMER, check_repeatable
@@ -53,7 +52,6 @@ class Deduplication(Service):
     @handles(
         PublishOnce,
         permission=rules.may_publish_once,
-        feature=Feature(levels.DATA_RECORDS, "deduplication"),
         messaging=True,
     )
     def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
@@ -94,13 +92,11 @@ class Deduplication(Service):
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
     def _retry_entry(self, group: GroupId, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
-        self._host.require_level(self._host.groups[group].level, levels.CONTINUED_JOBS, "settled_for")
         return RetryEntry(
             **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for or ()
         )
 
     def _unique_entry(self, group: GroupId, message: PublishOnce, batch: memoryview, entry: DedupEntry) -> UniqueEntry:
-        self._host.require_level(self._host.groups[group].level, levels.UNIQUE_JOBS, "unique jobs")
         if not self._host.meta.topics.by_id[message.topic].settings.results_group:
             raise CorgiError("invalid-argument", "unique needs a topic that was created with results")
         match plain_messages(batch):
@@ -117,8 +113,7 @@ class Deduplication(Service):
         if outcome.error == DUPLICATE and isinstance(dedup_entry, UniqueEntry):
             first = await self._queries.query_one(UNIQUE_JOB, group, (dedup_entry.id, dedup_entry.name), wait_s)
         elif outcome.error == DUPLICATE:
-            is_portable = self._host.groups[group].level >= levels.STANDBY_JOBS
-            keys = dedup_entry.id + (dedup_entry.portable if is_portable else b"")
+            keys = dedup_entry.id + dedup_entry.portable
             first = await self._queries.query_one(PUBLISHED, group, keys, wait_s)
         elif outcome.error == UNSETTLED and named and outcome.appends:
             named, first = await self._name_holder(group, named, wait_s)
@@ -149,7 +144,6 @@ class Deduplication(Service):
     @handles(
         FreeDedupId,
         permission=on_topic(Operation.WRITE),
-        feature=Feature(levels.FREED_IDS, "freeing a deduplication ID"),
         audit=rules.audit_free,
     )
     async def free(self, client: ClientSession, message: FreeDedupId) -> FreeDedupIdReply:

@@ -7,8 +7,8 @@ refusal the next timer is tried alone.
 
 The timers of a mirrored topic are left out until its promotion, and those of a topic for as long as it is frozen.
 
-A message is published even if the topic's size limit was lowered after it was accepted. Below feature level 6, the
-replicas refuse it. All timers of its topic then wait, which keeps their order, and it is tried again every few seconds.
+A message is published even if the topic's size limit was lowered after it was accepted. If the replicas refuse it
+for another reason, all timers of its topic wait, which keeps their order, and it is tried again every few seconds.
 
 Invariant: one command per Paxos group is in flight, so a retry cannot be overtaken by later timers.
 """
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, DISK_FULL, TOPIC_FROZEN, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
@@ -261,8 +260,8 @@ class Release(Service):
 
         term.busy = True
         ended = encode_ended(keys, now_ms, cancelled=False)
-        timers, reusable = group.machine.timers.by_id, group.level >= levels.DATA_RECORDS
-        named = [(id_, timer.offset) for id_ in keys if reusable and is_named(id_) and (timer := timers.get(id_))]
+        timers = group.machine.timers.by_id
+        named = [(id_, timer.offset) for id_ in keys if is_named(id_) and (timer := timers.get(id_))]
         body = encode_data(
             [*batches.take(), (DELAY, int(group.id), ended)], [guard_timers_at(named)] if named else WHOLE
         )

@@ -10,13 +10,11 @@ from itertools import islice
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
-from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.origin_headers import (
     as_topic_id,
@@ -75,13 +73,10 @@ class DelayRequests(Service):
         host: ServiceHost,
         router: PartitionRouter,
         queries: Queries,
-        rising_to: Callable[[], Level],
         notices: EndNotices,
     ) -> None:
-        """``rising_to`` returns the feature level to which the cluster is being raised."""
         self._host = host
         self._notices = notices
-        self._rising_to = rising_to
         self._router = router
         self._queries = queries
 
@@ -100,15 +95,9 @@ class DelayRequests(Service):
         check_writable(place.due_at(due_ms), payload, later=True)
         if place.check_size is not None and not self._knows_timer(place.group, message.id):
             check_capacity(place, payload)
-        if self._host.groups[place.group].level < levels.DELAYS:
-            if self._rising_to() >= levels.DELAYS:
-                raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
-            text = "delayed messages need feature level 2; finish the cluster's upgrade first"
-            raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
         if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
             due_ms = message.not_before_ms
-        after = message.after if self._host.groups[place.group].level >= levels.ORDERED_TIMERS else b""
-        batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, after)
+        batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, message.after)
 
         def applied(error: int, detail: str) -> None:  # a hot path, so only a failure starts a coroutine
             if error:
@@ -148,7 +137,6 @@ class DelayRequests(Service):
         message = self._with_own_id(message)
         if not as_topic_id(message.id).startswith(named_timer_id(message.topic, b"")):
             raise CorgiError("timer-over", "the timer belongs to another topic")
-        self._host.require_level(self._host.groups[place.group].level, levels.DATA_RECORDS, "named timers")
         return self._cancel_named(message, place.group)
 
     async def _cancel_unnamed(
@@ -312,7 +300,7 @@ class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The status of one timer. All but ``cancelled`` are None if it has ended. Older nodes omit the last three.
 
-    From feature level 7, ``holders`` has the result of ``name_holders`` for a named timer.
+    ``holders`` has the result of ``name_holders`` for a named timer.
     """
 
     due_ms: int | None
@@ -334,7 +322,7 @@ def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
 
 
 def _holders(group: PaxosGroup, key: bytes) -> tuple[NameHolder, ...] | None:
-    if not (is_partition_id(key) or (is_named(key) and group.level >= levels.PARTITION_TIMER_NAMES)):
+    if not (is_partition_id(key) or is_named(key)):
         return None
     partitions = group.machine.open_partitions.get(TopicId(timer_topic(key)), ())
     found = name_holders(group.machine.timers.by_id, key, partitions)

@@ -1,4 +1,4 @@
-"""Puts and deletions of a schedule, which a new key can move to another Paxos group (feature level 8).
+"""Puts and deletions of a schedule, which a new key can move to another Paxos group.
 
 A put is decided by one write. It replaces the copy in its own Paxos group, or adds a pending one. The copy with the
 highest generation wins, and among equals the one in the highest Paxos group. Any node can then complete the move:
@@ -52,16 +52,10 @@ class ScheduleMoves:
         self._host = host
         self._queries = queries
 
-    def is_available(self, group: GroupId) -> bool:
-        return self._host.groups[group].level >= levels.SCHEDULE_MOVES
-
     async def put(self, group: GroupId, new: Schedule, deadline: Deadline) -> Schedule:
         """Store a schedule in ``group``, and return it with its times, even if a later change has replaced it."""
         name = ScheduleName(new.topic, new.name)
         copies = await self.read(name, deadline)
-        for number in copies:
-            level = self._host.groups[number].level
-            levels.require(level, levels.SCHEDULE_MOVES, levels.SCHEDULE_MOVES, "moving a schedule")
         generation = 1 + max([one.generation for one in copies.values()], default=0)
         if self._host.groups[group].level < levels.DECLARATIONS:  # Until level 11: no origin is stored
             new = replace(new, origin=Origin.UNKNOWN)

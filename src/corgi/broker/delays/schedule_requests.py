@@ -10,17 +10,15 @@ from typing import cast
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import first_time_ms
 from corgi.base.declarations import Cron, Origin
 from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import GroupId, TopicId
+from corgi.base.ids import TopicId
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
 from corgi.broker.delays.schedule_moves import ScheduleMoves, ScheduleName, winner_of
@@ -28,14 +26,12 @@ from corgi.broker.delays.scheduler import Owners
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
-from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
-from corgi.broker.service.waits import Deadline, write
-from corgi.core.state.data_records import data_record
+from corgi.broker.service.waits import Deadline
 from corgi.core.state.schedules import Deleted, Missed, Schedule
 from corgi.core.state.topics import Topic
 from corgi.wire import schedule_messages as s
@@ -54,7 +50,6 @@ class ScheduleRequests(Service):
     @handles(
         s.ChangeSchedule,
         permission=on_topic(Operation.WRITE),
-        feature=Feature(levels.DATA_RECORDS, "schedules"),
         audit=rules.audit_schedule,
     )
     async def change(
@@ -64,28 +59,16 @@ class ScheduleRequests(Service):
         route = find_route(message.topic, message.partition)
         check_not_mirrored(route)
         record = self._schedule_of(client, route, message, payload) if payload else Deleted(message.topic, message.name)
-        if self._moves.is_available(route.group):
-            deadline = Deadline(self._host, timeout_s(message.timeout_ms))
-            if isinstance(record, Schedule):
-                stored = await self._moves.put(route.group, replace(record, origin=message.origin), deadline)
-                return s.ChangeScheduleReply(OK, "", self._judged(_info(stored, whole=True)))
-            await self._moves.delete(ScheduleName(message.topic, message.name), deadline)
-            return s.ChangeScheduleReply(OK, "")
-        await write(
-            self._host,
-            route.group,
-            CommandKind.DATA,
-            encode_data([], records=[data_record(record)]),
-            timeout_s=timeout_s(message.timeout_ms),
-            frees_space=not payload,
-            fence=Unfenced.REQUEST,
-        )
+        deadline = Deadline(self._host, timeout_s(message.timeout_ms))
+        if isinstance(record, Schedule):
+            stored = await self._moves.put(route.group, replace(record, origin=message.origin), deadline)
+            return s.ChangeScheduleReply(OK, "", self._judged(_info(stored, whole=True)))
+        await self._moves.delete(ScheduleName(message.topic, message.name), deadline)
         return s.ChangeScheduleReply(OK, "")
 
     def _schedule_of(
         self, client: ClientSession, route: PartitionRoute, message: s.ChangeSchedule, payload: memoryview
     ) -> Schedule:
-        level = self._host.groups[route.group].level
         header = check_plain_batch(payload)
         if header.attributes or len(read_batch(payload, checked=True)) != 1:
             raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
@@ -96,7 +79,7 @@ class ScheduleRequests(Service):
         missed = cast("Missed", message.missed)
         return Schedule(
             message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms,
-            owner=self._owners.owner_for(client, message.topic, level) if level >= levels.OWNERS else None,
+            owner=self._owners.owner_for(client, message.topic),
         )  # fmt: skip
 
     # ``takeovers.Schedules``
@@ -139,12 +122,6 @@ class ScheduleRequests(Service):
 
     @handles(s.ListSchedules, permission=rules.may_list, reply_filter=rules.visible_schedules)
     async def list_schedules(self, client: ClientSession, message: s.ListSchedules) -> s.ListSchedulesReply:
-        try:
-            self._host.require_level(self._host.groups[0].level, levels.DATA_RECORDS, "schedules")
-        except CorgiError as error:
-            if error.retryable:  # the level is being activated, and another group may have a schedule already
-                raise
-            return s.ListSchedulesReply(OK)  # there are none, and older peers cannot be asked
         query = ScheduleQuery(message.topics, message.name, message.limit)
         schedules = await self._queries.query_all(client, SCHEDULES, query, timeout_s(message.timeout_ms))
         schedules.check()
@@ -158,7 +135,7 @@ class ScheduleRequests(Service):
         """Keep only the winning copy of each schedule that is moving. Copies from before level 8 all fire, and stay."""
         winners: dict[tuple[TopicId, str], int] = {}
         for key, count in Counter([(one.topic, one.name) for one in found]).items():
-            if count > 1 and self._moves.is_available(GroupId(0)):
+            if count > 1:
                 copies = await self._moves.read(ScheduleName(*key), deadline)
                 winner = winner_of(copies)
                 if winner is not None and copies[winner].generation:

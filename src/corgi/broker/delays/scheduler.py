@@ -10,7 +10,6 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple, Protocol
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import next_time_ms
 from corgi.base.directory import Owner
@@ -52,7 +51,7 @@ class _Due(NamedTuple):
 class Owners(Protocol):
     """The users on whose behalf schedules publish (``broker.users.service.Users``)."""
 
-    def owner_for(self, client: ClientSession, topic: TopicId, level: levels.Level) -> Owner | None: ...
+    def owner_for(self, client: ClientSession, topic: TopicId) -> Owner | None: ...
 
     def why_suspended(self, owner: Owner, topic: TopicId) -> str: ...
 
@@ -162,11 +161,6 @@ class Scheduler(Service):
             self._note_suspended(group.id, f"schedule {schedule.name!r} of {schedule.owner.user!r} is skipped: {why}")
             time_ms = -1
         batch = scheduled_batch(schedule.name, schedule.batch, time_ms) if time_ms >= 0 else b""
-        bytes_max = group.machine.partitions[schedule.topic, schedule.partition].batch_bytes_max
-        if len(batch) > bytes_max and group.level < levels.ACCEPTED_SIZES:
-            text = f"the message of schedule {schedule.name!r} exceeds the topic's max_batch_bytes, and is skipped"
-            self._host.note("schedule-failed", group.id, text)
-            batch, time_ms = b"", -1
 
         def decided(outcome: Outcome) -> None:
             self._in_flight.discard(key)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, Offset
@@ -42,7 +41,7 @@ class Splitter(Service):
 
     def plan(self, group: PaxosGroup) -> None:
         """Schedule a pass, if the Paxos group may have timers to split."""
-        if group.level >= levels.SPLIT_TIMERS and _has_delay_headers(group):
+        if not group.is_gated and _has_delay_headers(group):
             self._due[group.id] = self._host.clock.now() + START_DELAY_S
             self.wake()
 

@@ -18,7 +18,7 @@ from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.delays import rules
 from corgi.broker.delays.deduplication import DUPLICATE, PUBLISHED
 from corgi.broker.delays.requests import TIMER, NameHolder, check_repeatable
@@ -39,7 +39,6 @@ from corgi.core.state.timers import encode_ended, encode_timer
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply, StoredBatch, TimedBatch
 
-_FEATURE = "replacing a timer, or a delayed message in a transaction"
 _UNKNOWN = Offset(-1)
 
 
@@ -70,7 +69,6 @@ class PublishingTogether(Service):
     @handles(
         PublishTogether,
         permission=rules.may_publish_together,
-        feature=Feature(levels.TIMERS_TOGETHER, _FEATURE),
         messaging=True,
     )
     def publish(
@@ -81,7 +79,6 @@ class PublishingTogether(Service):
         group = parts[0].route.group
         if any(part.route.group != group for part in parts):
             raise CorgiError("invalid-argument", "the partitions are not in one Paxos group")
-        self._host.require_level(self._host.groups[group].level, levels.TIMERS_TOGETHER, _FEATURE)
         check_repeatable(self._host, group, message.repeat_until_ms)
         date_ms = required(self._host.timekeeper.date_ms())
         # The entry keeps the date, from which a repeated request computes the due times of the first.
@@ -104,7 +101,7 @@ class PublishingTogether(Service):
             check_plain_batch(batch)
             timer = b""
             if wanted.timer_name:
-                timer = new_key(wanted.topic, wanted.partition, wanted.timer_name, levels.TIMERS_TOGETHER)
+                timer = new_key(wanted.topic, wanted.partition, wanted.timer_name, levels.SERVED)
             elif wanted.is_delayed:
                 timer = _digest(b"%d/%b" % (len(parts), message.token), TOKEN_BYTES)
             parts.append(_Part(wanted, self._router.to_publish(wanted.topic, wanted.partition), bytes(batch), timer))

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from corgi.base import levels
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_PAUSE_S, URGENT_HEARTBEAT_S
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
@@ -68,7 +67,7 @@ class HeartbeatPace:
 
         Rarer timers would hide a part of this node's lateness (``peers/speed``).
         """
-        if self._ctx.recorded_level < levels.SHARED_ROUNDS or now < self._detector.stalls.own_at + PUNCTUAL_S:
+        if now < self._detector.stalls.own_at + PUNCTUAL_S:
             return False
         suspicion_s = self._detector.suspicion_s
         for view in self._detector.neighbours.values():
@@ -79,9 +78,7 @@ class HeartbeatPace:
 
     def _may_idle(self) -> bool:
         detector = self._detector
-        return self._ctx.recorded_level >= levels.IDLE_HEARTBEATS and all(
-            detector.linked(peer) for peer, view in detector.neighbours.items() if view.connected
-        )
+        return all(detector.linked(peer) for peer, view in detector.neighbours.items() if view.connected)
 
     def _urgent(self, now: float) -> bool:
         """Return whether writes are waiting while a neighbour is gone or about to be suspected."""

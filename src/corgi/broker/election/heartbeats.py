@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Sized
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import ECHO_APART_S
 from corgi.broker.election.heartbeat_pace import HeartbeatPace
@@ -133,7 +132,7 @@ class Heartbeats:
                 known=view.version,
                 slack_ms=round(self.pace.slack_s * 1000),
                 flow=flow,
-                admitted=self.admitted if ctx.recorded_level >= levels.RESERVE_REPORTS else 0,
+                admitted=self.admitted,
             )
             port.beat(peer, message)
 

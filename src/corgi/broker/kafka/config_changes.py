@@ -142,7 +142,7 @@ class _Changes:
         except CorgiError as error:
             code = Code.POLICY_VIOLATION if error.code == "topic-mirrored" else Code.INVALID_CONFIG
             return code, error.message
-        texts = texts_to_record(texts, self.call.context.level)
+        texts = texts_to_record(texts)
         if self.validate_only or _has_already(topic, settings, texts):
             return Code.NONE, ""
         request = AlterTopic(name, config=settings, timeout_ms=TIMEOUT_MS, kafka_texts=texts)

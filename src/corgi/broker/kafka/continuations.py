@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, TopicId
@@ -52,7 +51,7 @@ class Continuations:
         log = log_in(hosted, topic, partition)
         if log is None or header.producer_id in log.producers:
             return Code.OUT_OF_ORDER_SEQUENCE_NUMBER
-        if header.attributes & ATTRIBUTE_TRANSACTIONAL or not self._can_introduce(hosted.level, topic):
+        if header.attributes & ATTRIBUTE_TRANSACTIONAL:
             return Code.UNKNOWN_PRODUCER_ID  # the client continues with a new epoch
         if (topic, partition) not in self.watched:
             if len(self.watched) >= PARTITIONS_MAX:
@@ -77,18 +76,8 @@ class Continuations:
         if is_retry and sequence:
             self._introduce(group, topic, partition, header)
 
-    def _can_introduce(self, level: levels.Level, topic: TopicId) -> bool:
-        if level >= levels.EMPTY_PLACEHOLDERS:
-            return True
-        # The lower sequences get a placeholder instead. A spooled batch among them would then count as stored.
-        known = self._host.meta.topics.by_id.get(topic)
-        return level >= levels.DELAYS and known is not None and not known.settings.is_available
-
     def _introduce(self, group: GroupId, topic: TopicId, partition: int, header: BatchHeader) -> None:
-        if self._host.groups[group].level >= levels.EMPTY_PLACEHOLDERS:
-            placeholder = header._replace(last_offset_delta=-1)
-        else:
-            placeholder = header._replace(base_sequence=0, last_offset_delta=header.base_sequence - 1)
+        placeholder = header._replace(last_offset_delta=-1)
         guards = [guard_producer_at(0, 0)]  # only a guarded command can have a placeholder
         body = encode_data([(topic, partition, encode_placeholder(placeholder))], guards)
         self._host.submit(

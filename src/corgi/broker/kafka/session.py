@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, cast
 
+from corgi.base import levels
 from corgi.base.auth.sasl import OAUTHBEARER, SaslRuntime
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
@@ -175,6 +176,8 @@ class KafkaSession:
         if self.caller.bytes_per_s:
             self.caller.charge(REQUEST_BYTES + len(request))
         call = self._read(request)
+        if self.context.level < levels.SERVED and call.api.key not in ALLOWED:
+            raise levels.not_served()  # clients connect again
         self._pending += 1
         self.unanswered_publishes += call.api.key == _PRODUCE
         self._pending_bytes += call.size

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import NamedTuple
 
-from corgi.base import levels, partitioners
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
 from corgi.base.setting_values import UNLIMITED
@@ -144,8 +143,8 @@ class TopicKeys:
         found.append(ConfigEntry(PARTITIONER, actual, read_only=True, source=source, kind=Kind.STRING, what=what))
         return sorted([_as_declared(entry, declaration) for entry in found], key=lambda one: one.key)
 
-    def settings(self, wanted: Mapping[str, str | None], level: Level = levels.NEWEST) -> dict[str, str | None]:
-        """Translate Kafka keys to Corgi settings. None resets a key. Hints are stored from feature level 2 on.
+    def settings(self, wanted: Mapping[str, str | None]) -> dict[str, str | None]:
+        """Translate Kafka keys to Corgi settings. None resets a key.
 
         Raises CorgiError "invalid-argument", naming the key.
         """
@@ -153,22 +152,20 @@ class TopicKeys:
         for key, value in wanted.items():
             applied = APPLIED.get(key)
             if key == KAFKA_REMOTE and (value or "false").lower() == "false":
-                found |= dict.fromkeys((KAFKA_REMOTE, *LOCAL_RETENTION) if level >= levels.OBJECT_STORAGE else ())
+                found |= dict.fromkeys((KAFKA_REMOTE, *LOCAL_RETENTION))
             elif key in KAFKA_HINTS and applied is not None:  # earlier releases stored it without any effect
                 _check_tiering_hint(key, value, applied.kind)
-                found |= {key: value} if value is None or level > levels.FIRST else {}
+                found[key] = value
             elif applied is not None:
                 text = None if value is None else _normalised(key, value)
                 if text == applied.default and TABLE[applied.setting].level >= _UNSTORED_DEFAULTS:
-                    text = None  # tools send back the default that they were shown, at every feature level
+                    text = None  # tools send back the default that they were shown
                 found.update(_checked(key, applied.setting, text))
-            elif key == PARTITIONER and value == partitioners.DEFAULT and level < levels.PARTITIONERS:
-                continue  # tools send back the default that they were shown
             elif key in _OWN:
                 found.update(_checked(key, _OWN[key], value))
             else:
                 self._check_fixed(key, value)
-                if key in KAFKA_HINTS and (value is None or level > levels.FIRST):
+                if key in KAFKA_HINTS:
                     found[key] = value
         return found
 
@@ -182,10 +179,8 @@ class TopicKeys:
             raise CorgiError("invalid-argument", text)
 
 
-def texts_to_record(wanted: Mapping[str, str | None], level: Level) -> dict[str, str | None]:
+def texts_to_record(wanted: Mapping[str, str | None]) -> dict[str, str | None]:
     """Return the values of a request that its topic records as written. None deletes one."""
-    if level < levels.DECLARED_SETTINGS:
-        return {}
     texts = {key: text for key, text in wanted.items() if key in KEYS}  # the others have one spelling, and are stored
     return {key: None if len(text or "") > _TEXT_CHARACTERS_MAX else text for key, text in texts.items()}
 

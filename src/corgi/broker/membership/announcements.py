@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.membership.replica_sets import ReplicaSets
@@ -20,7 +19,7 @@ from corgi.broker.paxos_groups.group import Group
 from corgi.broker.paxos_groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.core.paxos.node_messages import Announce, Announcement, before_level_8
+from corgi.core.paxos.node_messages import Announce, Announcement
 
 CHECK_S = 0.1
 REPEAT_MAX_S = 3.2
@@ -82,8 +81,7 @@ class Announcements:
 
     def send_to(self, peer: NodeId) -> None:
         if self._ctx.spread:
-            own = [one if one.level >= levels.RESERVE_REPORTS else before_level_8(one) for one in self._own.values()]
-            self._ctx.network.send(peer, Announce(tuple(own), self._ctx.meta.end))
+            self._ctx.network.send(peer, Announce(tuple(self._own.values()), self._ctx.meta.end))
 
     @staticmethod
     def _has_begun(group: Group) -> bool:
@@ -92,7 +90,7 @@ class Announcements:
     def _lead(self, group: Group) -> Announcement:
         """Build a group's announcement, and start sending proposals to the learners that have its state."""
         replica, peers = group.replica, self._detector.peers
-        learners = self._replica_sets.unpromised.to_announce(group, self._learners(group))
+        learners = self._learners(group)
         following = [peer for peer in learners if peer in peers and group.id in peers[peer].leads]
         replica.proposer.followers.hold((*replica.members.nodes, *following))
         group.announced = Announcement(

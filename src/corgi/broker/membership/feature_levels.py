@@ -1,10 +1,11 @@
 """Raising the cluster's feature level once every member runs a new release.
 
-1. A node sees for a day that all members support the newest level, or an operator requests it.
+1. A node sees for a day that all members support the newest level, or an operator requests it. Nothing is served below
+   SERVED (``replication/gate``), so that level needs no day: it is enough that all members are connected.
 2. It records the level in its data folder, which older releases then refuse to open. It refuses peers that do not
    support the level, and notifies the others, which do the same.
 3. Once all members have recorded the level, each Paxos group's leader appends a record of it to the group's log.
-4. At level 4, a cluster of an earlier release records a random incarnation id in `__meta`, and each node stores it.
+4. A cluster that was founded without an incarnation id records a random one in `__meta`, and each node stores it.
 
 Step 3 also runs for a level below the newest, which nodes of an older release may have started. The operator can name a
 permanently lost member as gone, so that it is not awaited for this level.
@@ -67,9 +68,11 @@ class FeatureLevels:
 
     @property
     def founding(self) -> bool:
-        """Whether this node belongs to a new cluster whose groups have not all reached the newest level yet."""
-        is_new = self._ctx.options.level == levels.NEWEST
-        return is_new and any(group.level == levels.FIRST for group in self._older_groups())
+        """Whether this node belongs to a new cluster whose groups do not all serve yet."""
+        return self._ctx.options.level == levels.NEWEST and self._has_gated_group()
+
+    def _has_gated_group(self) -> bool:
+        return any(group.is_serving and group.is_gated for group in self._older_groups())
 
     def _older_groups(self) -> list[Group]:
         """Return the groups whose state on this node is below the recorded level."""
@@ -78,7 +81,6 @@ class FeatureLevels:
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
         self._noted.pop(peer, None)  # it may have a different disk now
-        self._ctx.has_heard_level |= self._knows[peer] == levels.FIRST  # that release reports no level
         self._send(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
@@ -99,22 +101,23 @@ class FeatureLevels:
         self._ctx.has_heard_level = True
 
     def advance(self, now: float) -> None:
-        """Take the next step, about once a second, or with every heartbeat in a new cluster."""
-        if now < self._check_at:
+        """Take the next step, about once a second, or with every heartbeat while a group does not serve."""
+        if now < self._check_at and not self._has_gated_group():
             return
-        self._check_at = now if self.founding else now + CHECK_S
+        self._check_at = now if self.noted < levels.SERVED else now + CHECK_S
         if (self._wanted, self._wanted_gone) != (self.noted, self.gone):
             self._record_level()
         elif self.noted < levels.NEWEST:
+            if self.noted < levels.SERVED and self._knows.keys() >= set(self._peers(())):
+                self._want(levels.SERVED, ())
             if self.awaited(()):
                 self._complete_since = now
             elif now - self._complete_since >= self._ctx.options.rise_after_s:
                 self._want(levels.NEWEST, ())
-        if self._all_reported_level():
-            self._propose()
-        if now >= self._resend_at and any(group.level < self.noted for group in self._older_groups()):
+        self._propose(self.noted if self._all_reported_level() else self._ctx.meta.level)
+        if now >= self._resend_at and any(group.reached_level < self.noted for group in self._older_groups()):
             self._broadcast()  # a peer may have missed it
-        if self._ctx.options.cluster_incarnation == "" and self._ctx.meta.level >= levels.CLUSTER_INCARNATIONS:
+        if self._ctx.options.cluster_incarnation == "" and self._ctx.meta.level >= levels.SERVED:
             self._acquire_incarnation()
 
     def _acquire_incarnation(self) -> None:
@@ -172,7 +175,7 @@ class FeatureLevels:
             waited_s = self._ctx.clock.now() - self._complete_since
             rises_in_s = max(0.0, self._ctx.options.rise_after_s - waited_s)
         return {
-            "feature_level": float(min(group.level for group in self._ctx.groups)),
+            "feature_level": float(min(group.reached_level for group in self._ctx.groups)),
             "feature_level_noted": float(self.noted),
             "feature_level_known": float(levels.NEWEST),
             "feature_level_rises_in_s": round(rises_in_s, 1),
@@ -210,18 +213,18 @@ class FeatureLevels:
 
     def _send(self, peer: NodeId) -> None:
         options = self._ctx.options
-        if self._knows[peer] > levels.FIRST and self._knows[peer] >= self.noted:  # else it would reject the message
+        if self._knows[peer] >= self.noted:  # else it would reject the message
             self._ctx.network.send(peer, FeatureLevel(self.noted, tuple(sorted(self.gone)), options.first_replicas))
 
-    def _propose(self) -> None:
+    def _propose(self, level: Level) -> None:
         """Submit the level's record in each group that this node leads."""
         for group in self._older_groups():
-            if group.replica.leading and group.id not in self._proposed:
+            if group.replica.leading and group.machine.level < level and group.id not in self._proposed:
                 self._proposed.add(group.id)
                 self._submitter.submit(
                     group.id,
                     CommandKind.FEATURE_LEVEL,
-                    encode_feature_level(self.noted),
+                    encode_feature_level(level),
                     lambda _, number=group.id: self._proposed.discard(number),  # type: ignore[misc]
                     timeout_s=SUBMIT_TIMEOUT_S,
                     frees_space=True,

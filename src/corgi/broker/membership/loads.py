@@ -4,7 +4,7 @@ Traffic is the smoothed rate of bytes written to the group's log. Size is the by
 Each also has a peak, which covers the last one to two days, so that it is constant under a daily cycle. A new leader
 continues from the figures that it last received.
 
-Invariants: no figure is written to a log. Nothing is sent below feature level 5, or while the figures do not change.
+Invariants: no figure is written to a log. Nothing is sent while the figures do not change.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from collections.abc import Callable
 
 from msgspec.structs import astuple
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import GROUPS_MAX
 from corgi.broker.paxos_groups.context import NodeContext
@@ -97,7 +96,7 @@ class GroupLoads:
     def advance(self, now: float) -> None:
         """Measure the groups that this node leads if a sample is due, and report the changes."""
         ctx, elapsed_s = self._ctx, now - self._sampled_at
-        if elapsed_s < self._sample_s or ctx.meta.level < levels.GROUP_LOADS:
+        if elapsed_s < self._sample_s:
             return
         self._sampled_at = now
         if now - self._window_at >= PEAK_WINDOW * ctx.options.load_smoothing_s:

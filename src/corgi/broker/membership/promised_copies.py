@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.base.ports import LogRecord, RecordKind
@@ -85,7 +84,7 @@ class PromisedCopies:
             raise CorgiError("log-damaged", f"the promise at {record.position} is malformed: {error}") from None
 
     def _may_promise(self, group: Group, ballot: Ballot) -> bool:
-        if group.machine.level < levels.PROMISED_COPIES or not group.replica.acceptor.voting:
+        if not group.replica.acceptor.voting:
             return False
         return group.id not in self._backfill.lacking() and not self._local_groups.may_differ(group, ballot)
 

@@ -15,13 +15,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX, encode_change
 from corgi.base.stop_check import LAG_S_MAX
-from corgi.broker.membership.unpromised_copies import UnpromisedCopies
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector
@@ -51,7 +49,6 @@ class ReplicaSets:
         self._detector = detector
         self._backfill = backfill
         self._requests: dict[tuple[GroupId, NodeId], _PromiseRequest] = {}
-        self.unpromised = UnpromisedCopies()
 
     def peer_handlers(self) -> PeerHandlers:
         return {CopyKept: lambda sender, m, _: self.on_copy_kept(sender, m)}
@@ -60,18 +57,18 @@ class ReplicaSets:
         """Propose ``nodes`` as the group's voters, with the preferred leader first. The result shows in the group's
         state. A change that adds a node is proposed when that node's promise arrives.
 
-        Raises CorgiError "invalid-argument" or "unsupported-version", or "not-leader", "no-quorum" or "overloaded" if
-        the change is not possible now.
+        Raises CorgiError "invalid-argument", or "not-leader", "no-quorum" or "overloaded" if the change
+        is not possible now.
         """
         ctx, group = self._ctx, self._ctx.groups[number]
         replica, state = group.replica, group.machine
         if not replica.leading:
             raise CorgiError("not-leader", f"this node does not lead group {number}")
-        if state.level < levels.REPLICA_SETS:
-            raise levels.not_active("changing replica sets", levels.REPLICA_SETS)
+        if group.is_gated:
+            raise _busy(number)
         self._check(group, nodes)
         for node in set(nodes).difference(replica.members.nodes):
-            if state.level >= levels.PROMISED_COPIES and not self._request_promise(group, node, nodes):
+            if not self._request_promise(group, node, nodes):
                 return
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals
@@ -144,8 +141,6 @@ class ReplicaSets:
             or not self._detector.linked(node)
         ):
             raise CorgiError("overloaded", f"node {node} has not caught up with group {group.id} yet")
-        if not self.unpromised.confirm(group, node, view.leads[group.id].prefix):
-            raise CorgiError("overloaded", f"node {node} has not caught up with the plan for group {group.id} yet")
 
     def _lags(self, group: Group, node: NodeId) -> bool:
         """Return whether a learner's link needs too long for the values that it lacks, however few they are."""

@@ -22,12 +22,11 @@ from typing import Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import META, GroupId, NodeId
-from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.node_names import NAME_MAX
 from corgi.base.ports import ClientSession
@@ -101,12 +100,9 @@ class Certified(Protocol):
 
 
 class MembershipRequests(Service):
-    """``incarnations`` has the disk ids of peers that have connected.
+    """``incarnations`` has the disk ids of peers that have connected."""
 
-    ``rising_to`` returns the feature level to which the cluster is being raised.
-    """
-
-    __slots__ = ("_barriers", "_host", "_incarnations", "_movers", "_names", "_own", "_rising_to", "_sleeps")
+    __slots__ = ("_barriers", "_host", "_incarnations", "_movers", "_names", "_own", "_sleeps")
 
     def __init__(
         self,
@@ -115,12 +111,10 @@ class MembershipRequests(Service):
         sleeps: Sleeps,
         movers: ReplicaMover,
         incarnations: Mapping[NodeId, bytes],
-        rising_to: Callable[[], Level],
     ) -> None:
         self._host = host
         self._barriers = barriers
         self._incarnations = incarnations
-        self._rising_to = rising_to
         self._sleeps = sleeps
         self._movers = movers
         self._names = NodeNames(host.options, lambda: self._view)
@@ -206,8 +200,6 @@ class MembershipRequests(Service):
                 "this cluster uses TLS, so a joining node needs a certificate: corgi node invite --host HOST --ca DIR"
             )
             raise CorgiError("certificate-refused", what)
-        if name:
-            self._host.require_level(self._host.meta.level, levels.NODE_NAMES, "joins with a certificate")
         return name
 
     def _valid(self, view: View, key: str) -> Invite | None:
@@ -263,7 +255,6 @@ class MembershipRequests(Service):
     @handles(SetGroups, permission=on_cluster(Operation.ALTER), audit=rules.audit_set_groups)
     async def _set_groups(self, client: ClientSession, message: SetGroups) -> NodesReply:
         def make(view: View) -> list[Change]:
-            levels.require(self._host.meta.level, self._rising_to(), levels.ADDED_GROUPS, "adding Paxos groups")
             options = self._host.options
             present = options.groups + len(view.added)
             limit = present + GROUPS_MAX - options.first_groups - len(view.further)
@@ -291,10 +282,9 @@ class MembershipRequests(Service):
     @handles(ConfigureCluster, permission=on_cluster(Operation.ALTER_CONFIGS), audit=rules.audit_configure)
     async def _configure(self, client: ClientSession, message: ConfigureCluster) -> NodesReply:
         def make(view: View) -> list[Change]:
-            levels.require(self._host.meta.level, self._rising_to(), levels.CLUSTER_SETTINGS, "cluster settings")
             check_cluster_settings(message.changes)
             for key in message.changes:
-                levels.require(self._host.meta.level, self._rising_to(), CLUSTER_SETTINGS[key].level, key)
+                self._host.require_level(self._host.meta.level, CLUSTER_SETTINGS[key].level, key)
             merged = {**view.settings, **message.changes}
             return [settings_change({key: value for key, value in sorted(merged.items()) if value is not None})]
 
@@ -356,9 +346,6 @@ class MembershipRequests(Service):
     async def _change(self, client: ClientSession, timeout_ms: int, make: Make) -> None:
         """Record the changes that ``make`` computes from the current view, and retry if the view changes meanwhile."""
         deadline = Deadline(self._host, timeout_s(timeout_ms))
-        if not self._has_required_level() and self._rising_to() < levels.REPLICA_SETS:
-            raise _level_too_low_error()
-        await self._sleeps.until(self._has_required_level, deadline)  # a new cluster needs about a second
         await self._catch_up(client, deadline.remaining_s)
         for attempt in range(1, ROUNDS_MAX + 1):
             changes = make(self._view)
@@ -369,9 +356,6 @@ class MembershipRequests(Service):
                 return
             if failure.code != "unsettled" or attempt >= ROUNDS_MAX:  # else the other change is applied here by now
                 raise failure
-
-    def _has_required_level(self) -> bool:
-        return self._host.meta.level >= levels.REPLICA_SETS
 
     async def _catch_up(self, client: ClientSession, patience_s: float) -> None:
         failed = await self._barriers.passed(client, (META_GROUP,), patience_s)
@@ -482,13 +466,6 @@ def _too_few(node: NodeId, staying: int, wanted: int) -> CorgiError:
         "invalid-argument",
         f"without node {node} only {staying} of {wanted} replicas would be left: have another node join first, ask for "
         "fewer (corgi cluster replicas), or force it (--force)",
-    )
-
-
-def _level_too_low_error() -> CorgiError:
-    return CorgiError(
-        "unsupported-version",
-        f"this needs feature level {levels.REPLICA_SETS}, which the cluster has not reached; see: corgi cluster level",
     )
 
 

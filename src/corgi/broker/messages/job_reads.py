@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 
-from corgi.base import errors, job_state, levels
+from corgi.base import errors, job_state
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
@@ -112,7 +112,6 @@ class JobReads(Service):
         if request.group >= len(self._host.groups):
             raise CorgiError("invalid-argument", f"there is no Paxos group {request.group}")
         number = GroupId(request.group)
-        self._host.require_level(self._host.groups[number].level, levels.STANDBY_JOBS, "copying job state")
         allowed = set(request.partitions) if request.keep else set()  # the permissions were checked for these
         needed = {(topic, p): first for topic, p, first in request.keep if (topic, p) in allowed}
         self._kept.keep(client, number, needed)
@@ -125,7 +124,7 @@ class JobReads(Service):
 
         def confirmed(failed: dict[GroupId, int]) -> None:
             group = self._host.groups[number]
-            if failed or not group.is_serving or (feed is not None and feed.group is not group):
+            if failed or not group.is_serving or group.is_gated or (feed is not None and feed.group is not group):
                 client.reply(correlation, ReadJobStateReply(failed.get(number, errors.NOT_LEADER)))
                 return
             page = _Page(correlation, request, restarted=feed is None)

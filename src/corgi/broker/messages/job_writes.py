@@ -8,7 +8,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import job_state, levels
+from corgi.base import job_state
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import CommandKind
 from corgi.base.directory import Owner
@@ -25,7 +25,7 @@ from corgi.broker.messages import rules
 from corgi.broker.messages.mirrors import reply_to_write
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import PaxosGroup, ServiceHost, lacks_reserve_reports
+from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -43,7 +43,7 @@ PAYLOAD_BYTES_MAX = COMMAND_BYTES_MAX - 2 * HEADER_BYTES_MAX
 class Owners(Protocol):
     """The users on whose behalf schedules publish (``broker.users.service.Users``)."""
 
-    def owner_for(self, client: ClientSession, topic: TopicId, level: levels.Level) -> Owner | None: ...
+    def owner_for(self, client: ClientSession, topic: TopicId) -> Owner | None: ...
 
     def owner_named(self, user: str) -> Owner | None: ...
 
@@ -64,7 +64,6 @@ class JobWrites(Service):
         if len(groups) != 1:
             raise CorgiError("invalid-argument", "the partitions of a mirror's request must be in one Paxos group")
         group = groups.pop()
-        self._host.require_level(self._host.groups[group].level, levels.STANDBY_JOBS, "copying job state")
         for name in filter(None, {job_state.group_of(item) for entry in entries for item in entry.items}):
             if not permits(client, "WriteJobState", Operation.READ, Kind.GROUP, name):
                 raise CorgiError("permission-denied", f"Read on the consumer group {name!r} is required")
@@ -72,14 +71,13 @@ class JobWrites(Service):
         if any(batches):
             self._router.to_publish(*message.partitions[0])
         level = self._host.groups[group].level
-        stored = [self._stored(client, entry, len(batch), level) for entry, batch in zip(entries, batches, strict=True)]
+        stored = [self._stored(client, entry, len(batch)) for entry, batch in zip(entries, batches, strict=True)]
         command = submit(
             self._host,
             group,
             CommandKind.COPIED_JOBS,
             encode_copied_jobs(stored, batches, level),
             timeout_s=timeout_s(message.timeout_ms),
-            frees_space=not any(batches) and lacks_reserve_reports(self._host, group),
             fence=Unfenced.GUARDED,
         )
         return reply_to_write(command)
@@ -102,27 +100,23 @@ class JobWrites(Service):
                 records[id_] = timer_record(id_, timer.due_ms, topic, entry.partition, timer.batch, now_ms)
         return encode_batch(list(records.values())) if records else b""
 
-    def _stored(self, client: ClientSession, entry: JobEntry, length: int, level: levels.Level) -> JobEntry:
+    def _stored(self, client: ClientSession, entry: JobEntry, length: int) -> JobEntry:
         topic = TopicId(entry.topic)
-        items = [self._checked(client, topic, item, level) for item in entry.items if not isinstance(item, CopiedTimer)]
+        items = [self._checked(client, topic, item) for item in entry.items if not isinstance(item, CopiedTimer)]
         return replace(entry, items=tuple(items), length=length)
 
-    def _checked(self, client: ClientSession, topic: TopicId, item: Item, level: levels.Level) -> Item:
+    def _checked(self, client: ClientSession, topic: TopicId, item: Item) -> Item:
         if isinstance(item, GroupControls) and item.controls is not None:
             check_controls(item.controls)
         if not (isinstance(item, CopiedSchedule) and item.batch):
             return item
         if check_plain_batch(memoryview(item.batch)).attributes or len(read_batch(item.batch, checked=True)) != 1:
             raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
-        if level < levels.OWNER_SUBJECTS:
-            item = replace(item, subject="")
-        if level < levels.SCHEDULE_MOVES:
-            item = replace(item, generation=0, is_moving=False)
         if item.owner and not item.owner_version:
             return item  # suspended
         # Only an administrator may let a schedule publish on behalf of another user.
         same_name = None if is_restricted(client) else self._owners.owner_named(item.owner)
-        owner = same_name or self._owners.owner_for(client, topic, level) or Owner("", 0)
+        owner = same_name or self._owners.owner_for(client, topic) or Owner("", 0)
         subject = item.subject if same_name else owner.subject
         return replace(item, owner=owner.user, owner_version=owner.version, subject=subject)
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 import crc32c
 import msgspec
 
-from corgi.base import errors, levels, mirrors
+from corgi.base import errors, mirrors
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.batch import CRC_FROM
 from corgi.base.command import CommandKind
@@ -27,7 +27,7 @@ from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import ServiceHost, lacks_reserve_reports, log_in
+from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -77,7 +77,6 @@ class Mirrors(Service):
     def write(self, client: ClientSession, message: WriteMirror, payload: memoryview) -> Awaitable[WriteMirrorReply]:
         """Raises CorgiError if the request as a whole is refused."""
         group = self._group_of((TopicId(entry.topic), entry.partition) for entry in message.entries)
-        self._host.require_level(self._host.groups[group].level, levels.MIRRORS, "mirrored topics")
         _check_batches(message, payload)
         if payload:
             self._router.to_publish(TopicId(message.entries[0].topic), message.entries[0].partition)
@@ -87,7 +86,7 @@ class Mirrors(Service):
             CommandKind.MIRRORED,
             encode_mirrored(message.entries, payload, self._host.groups[group].level),
             timeout_s=timeout_s(message.timeout_ms),
-            frees_space=not payload and (lacks_reserve_reports(self._host, group) or self._trims(group, message)),
+            frees_space=not payload and self._trims(group, message),
             fence=Unfenced.GUARDED,
         )
         return reply_to_write(command)

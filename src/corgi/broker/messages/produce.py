@@ -19,7 +19,6 @@ from math import inf
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, BatchHeader, check_batch, parse_header
 from corgi.base.command import Body, CommandKind, encode_data, split_appends
 from corgi.base.errors import BY_NUMBER, OK, OVERLOADED, CorgiError
@@ -403,7 +402,6 @@ class Produces(Service):
                     route.delays(),
                     self._timer_id,
                     self._delayed,
-                    group.level,
                     records,
                 )
                 if parts is not None:
@@ -480,8 +478,6 @@ class Produces(Service):
 
     def _keep_divided(self, request: _Request, i: int, group: GroupId, parts: list[Append]) -> None:
         """Remember the appends that replace a batch with delayed records."""
-        if self._host.groups[group].level < levels.DELAYS:
-            raise CorgiError("unsettled", "the cluster is still being raised to the feature level that this needs")
         if request.divided is None:
             request.divided = {}
         request.divided[i] = parts

@@ -2,18 +2,8 @@
 
 As in Kafka, an expired producer can continue where it stopped: without state, it may start at any sequence number. The
 mark that allows this is an upper bound on ids, and ids grow with time, so it also covers old producers that are new to
-a partition. For those, the node that accepts the batches keeps them in order (``sequence_breaks``). Release 0.1.0 does
-not, so nothing is proposed below feature level 2.
-
-Idleness is measured in elapsed time. Below that feature level, a retry could be stored twice:
-
-1. All of a cluster's clocks are a day behind.
-2. A batch is stored, and the reply is lost.
-3. The clocks are corrected.
-4. The producer seems to have been idle for a day, and expires.
-5. It sends the batch again.
-
-So nothing is proposed there until the date has run steadily for longer than any retry lasts.
+a partition. For those, the node that accepts the batches keeps them in order (``sequence_breaks``).
+Idleness is measured in elapsed time, which no step of the clocks affects.
 
 A node that is down may have spooled batches that are stored already, which only their producer's state reveals. While
 any node is down, and for a while afterwards, a group with an "available" topic therefore keeps that state much longer.
@@ -26,11 +16,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from itertools import islice
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
-from corgi.base.levels import Level
-from corgi.base.limits import PRODUCER_IDLE_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
@@ -40,9 +27,7 @@ from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
 from corgi.core.state.transactions import Fence
 
-LEVEL = Level(2)
 SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default
-EVEN_PART = 0.01  # the fraction of the idle period for which the date must run steadily: about 15 minutes
 SPOOL_IDLE_FACTOR = 30  # idle periods for which producers are kept while a spool may be waiting
 DRAIN_PART = 1 / 24  # the fraction of the idle period in which a node that has returned drains its spool
 FORGOTTEN_MAX = 1_000  # per command
@@ -52,8 +37,6 @@ SUBMIT_TIMEOUT_S = 5.0
 SAMPLE_STRIDE = 16  # the age of the surplus fences is estimated from every so many
 FENCES_PER_STEP = 10_000
 PRODUCERS_PER_ITEM = 16  # scanning this many producers counts as one item of a step
-
-assert EVEN_PART * PRODUCER_IDLE_S > 600  # the longest that a node or a client retries
 
 
 class ProducerExpiry(Service):
@@ -73,10 +56,8 @@ class ProducerExpiry(Service):
         self._check_at = now + idle_s / SCANS_PER_IDLE
         if not all(connected for _, connected, _, _ in self._host.peer_status()):
             self._drained_at = now + idle_s * DRAIN_PART
-        steady = self._host.timekeeper.steady_s() >= idle_s * EVEN_PART
         for group in self._host.groups:
-            level = LEVEL if steady else levels.ELAPSED_TIME
-            expires = group.machine.level >= level and not group.machine.backups.paused
+            expires = not group.is_gated and not group.machine.backups.paused
             if group.id not in self._busy and group.replica.leading and expires:
                 self._busy.add(group.id)
                 self._host.steps.run(self._scan(group))

@@ -64,6 +64,8 @@ class Iteration:
         applies = self._apply_queue
         if applies.urgent and applies.deferred:
             applies.resume()
+        if self._submitter.gate.waiting:
+            self._submitter.gate.advance()
         if self._submitter.shared:
             self._submitter.close()
         if self._reads.waiting:
@@ -89,6 +91,7 @@ class Iteration:
             else:
                 ctx.scopes.call_as(owner, call)
         if self._applier.changed:
+            ctx.flush_again |= bool(self._submitter.gate.waiting)
             self._report_applied()
         if ctx.options is not self._flushed_options or ctx.meta.level != self._flushed_level:
             self._flushed_options = ctx.options

@@ -129,7 +129,7 @@ def group_record_bytes(led: LedGroup) -> Reading:
     uses = []
     for name, group in led.consumer_groups.items():
         percent = JOINED_PERCENT if isinstance(group, ClassicGroup) else 100
-        uses.append((group.size.stored_bytes(led.group.level) * 100 // percent, name))
+        uses.append((group.size.shared_bytes * 100 // percent, name))
     return _fullest(uses, _consumer_group)
 
 

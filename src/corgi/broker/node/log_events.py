@@ -71,7 +71,7 @@ class LogEvents:
             self._writer_of(record).recover(record)
         elif record.kind is not RecordKind.CLOSE:
             self._ctx.durable_to = max(self._ctx.durable_to, record.position)
-            if len(groups) <= record.group < GROUPS_MAX and self._ctx.options.level >= levels.REPLICA_SETS:
+            if len(groups) <= record.group < GROUPS_MAX and self._ctx.options.level > levels.FIRST:
                 self._add_groups(record.group + 1)
             if not 0 <= record.group < len(groups):
                 what = f"the log refers to Paxos group {record.group}, but this node has only {len(groups)}"

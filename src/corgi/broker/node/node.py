@@ -64,7 +64,6 @@ from corgi.broker.paxos_groups.values import Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.steps import Steps
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.time.legacy_log_time import LogTimeCorrector
 from corgi.broker.time.ticks import Ticks
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.core.paxos.catalog import PEER_VERSION
@@ -213,7 +212,6 @@ class Node(NodeContext):
         self.timekeeper.on_moved = services.release.wake
         services.users.declarations = self.requests.declarations
         services.users.dispatch = self.requests.received
-        corrector = LogTimeCorrector(self, self.timekeeper, self.submit)
         ticks = Ticks(self, self.submit, services.transactions.has_pending)
         self.maintenance = Maintenance(
             self,
@@ -223,7 +221,7 @@ class Node(NodeContext):
             self.recovery.installs,
             self.storage.rewriter,
             self.recovery.stopped_groups,
-            (self.timekeeper, corrector, ticks),
+            (self.timekeeper, ticks),
             [Hook(supervisor.service_scope(service), service.advance) for service in services.periodic],
             Hook(supervisor.service_scope(services.compaction), services.compaction.step),
             services.compaction,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import SMALL_ACCEPT_BYTES, UNWRITTEN_BYTES_MAX
@@ -69,7 +68,7 @@ class PaxosHost:
 
     @property
     def spared_bytes(self) -> int:
-        return SMALL_ACCEPT_BYTES if self._ctx.recorded_level >= levels.SHARED_ROUNDS else 0
+        return SMALL_ACCEPT_BYTES
 
     def window(self, node: NodeId) -> Window:
         return self._own_window if node == self._ctx.options.node else self._ctx.network.to(node).votes

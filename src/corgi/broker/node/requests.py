@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.base.levels import SERVED
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.declarations import Declarations
 from corgi.broker.node.agenda import Agenda
@@ -23,6 +25,9 @@ from corgi.broker.service.scopes import Kind, Scope, Subject, is_refusal
 from corgi.broker.service.service import Service
 from corgi.broker.users.guard import Guard
 from corgi.wire import messages as m
+from corgi.wire import user_messages as u
+from corgi.wire.node_messages import ListNodes
+from corgi.wire.tls_messages import DescribeTls
 
 EVENTS = (
     "values_applied",
@@ -32,6 +37,10 @@ EVENTS = (
     "client_closed",
     "client_drained",
     "stopping",
+)
+# What an operator needs to see why the cluster has not reached SERVED, and to name a member that is gone.
+BEFORE_SERVING: frozenset[type] = frozenset(
+    (m.Ping, m.Metadata, m.Status, m.RaiseLevel, u.Login, u.WhoAmI, ListNodes, DescribeTls)
 )
 READINGS = ("sums", "gauges")  # they change nothing, so their failure does not affect the service
 
@@ -55,6 +64,7 @@ class Requests:
     ) -> None:
         """``services`` lists each service before those that build on it. ``counters`` are the node's."""
         self._host = host
+        self._meta = host.meta
         self._router = router
         self._scopes = host.scopes
         self._supervisor = supervisor
@@ -97,6 +107,8 @@ class Requests:
                 if permitted is None:
                     return
                 message, payload = permitted
+            if self._meta.level < SERVED and kind not in BEFORE_SERVING:
+                raise levels.not_served()
             self._counts[kind] = self._counts.get(kind, 0) + 1
             if (
                 kind in KEYED_REQUESTS

@@ -245,7 +245,7 @@ class Services:
             node, self.router, self.queries, producers, self.producer_names, lambda: node.disk_space.restricted
         )
         self.terms = Terms(node, self.queries)
-        configs = GroupConfigs(node, self.queries, self.sleeps, node.possible_level)
+        configs = GroupConfigs(node, self.queries, self.sleeps)
         self.group_configs = configs
         self.share_groups = ShareGroups(node, self.terms, configs)
         self.coordinator = Coordinator(node, self.queries, self.terms, self.share_groups)
@@ -327,9 +327,7 @@ class Services:
             node.membership.loads,
         )
         self.node_requests = NodeRequests(node.status, node.membership.levels.raise_now)
-        membership = MembershipRequests(
-            node, self.barriers, self.sleeps, self.movers, node.incarnations, node.possible_level
-        )
+        membership = MembershipRequests(node, self.barriers, self.sleeps, self.movers, node.incarnations)
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
         self.administration.load_of = node.membership.loads.of
@@ -459,7 +457,7 @@ class Services:
             self.hot_queues,
             self.shares,
             self.share_groups,
-            DelayRequests(node, self.router, self.queries, node.possible_level, self.end_notices),
+            DelayRequests(node, self.router, self.queries, self.end_notices),
             self.release,
             self.splitter,
             EarlyRelease(node, self.router, self.delivering),

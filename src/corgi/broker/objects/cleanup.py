@@ -102,7 +102,7 @@ class Cleanup:
     async def sweep(self, present: dict[str, Listed]) -> None:
         """Queue the orphans in a listing. It also renews the record, so that no snapshot of an idle group owns it."""
         custody = self._custody
-        if self.is_postponed or not custody.has_records:
+        if self.is_postponed:
             return
         await custody.prove_for_change()
         machine = custody.machine

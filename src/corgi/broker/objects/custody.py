@@ -6,14 +6,11 @@ A renewal makes every earlier copy of the group's log stale:
 2. It commits a new random token, and then replaces the record. A crash in between leaves both tokens valid.
 3. It commits that the old token is no longer valid, so an outdated copy of the store is recognised too.
 
-Below feature level 6 there is no record, and custody rests on the other evidence alone.
-
 Invariant: the jobs that change the custody run one at a time.
 """
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Slot
@@ -86,16 +83,12 @@ class Custody:
         return Requests(self._stores.at(self.ownership.location))
 
     @property
-    def has_records(self) -> bool:
-        return self.group.level >= levels.OWNED_STORE
-
-    @property
     def may_upload(self) -> bool:
         return self._in_round and self._sharing.issuperset(self.group.replica.replicas)
 
     @property
     def _in_round(self) -> bool:
-        return self._host.clock.now() < self._round_until and (self.ownership.has_record or not self.has_records)
+        return self._host.clock.now() < self._round_until and self.ownership.has_record
 
     # -- proofs -------------------------------------------------------------------------------------------------------
 
@@ -228,7 +221,7 @@ class Custody:
 
     async def _open_round(self) -> None:
         record = await self.prove()
-        if self.has_records and not self._in_round:
+        if not self._in_round:
             await self._renew(record)
         self._sharing = set()
         self._round_until = self._host.clock.now() + ROUND_S

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import META, GroupId
 from corgi.broker.objects.reach import Probe
@@ -32,7 +31,7 @@ class LocationRecord:
         settings = host.meta.nodes.view.settings
         if self._recording is not None and not self._recording.done:
             return
-        if not own or host.meta.level < levels.OWNED_STORE or self._probe.succeeded_at is None:
+        if not own or self._probe.succeeded_at is None:
             return
         may_change = STORE_LOCATION not in settings or host.groups[META_GROUP].replica.leading
         if may_change and settings.get(STORE_LOCATION) != own and not settings.get(STORE_TARGET):

@@ -71,7 +71,7 @@ class Probe:
     def advance(self, now: float) -> None:
         """Called about every second."""
         self._report(now)
-        if self._running or not cluster_prefix(self._host.options) or self._host.meta.level < levels.OBJECT_STORAGE:
+        if self._running or not cluster_prefix(self._host.options) or self._host.meta.level < levels.SERVED:
             return
         places = self._places()
         proven = {location: any(map(has_evidence, machines)) for location, machines in places.items()}

@@ -7,7 +7,6 @@ from functools import partial
 from itertools import islice
 from typing import TypeVar
 
-from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.objects import marker_of
@@ -48,11 +47,10 @@ class StoreRequests(Service):
         self._storage = storage
 
     def _steward(self, number: GroupId) -> Steward:
-        """Raises CorgiError "invalid-argument", "unsupported-version" or "not-leader"."""
+        """Raises CorgiError "invalid-argument" or "not-leader"."""
         if number not in self._host.options.durable:
             raise CorgiError("invalid-argument", f"there is no durable Paxos group {number}")
         group = self._host.groups[number]
-        self._host.require_level(group.level, levels.OBJECT_STORAGE, "object storage")
         if (steward := self._storage.steward_of(group)) is None:
             raise CorgiError("not-leader", f"node {self._host.options.node} does not lead Paxos group {number}")
         return steward
@@ -125,7 +123,6 @@ class StoreRequests(Service):
     @handles(ChangeStore, permission=admin_only, audit=rules.audit_change)
     def _change(self, client: ClientSession, message: ChangeStore) -> Awaitable[ChangeStoreReply]:
         steward = self._steward(message.group)
-        self._host.require_level(steward.custody.group.level, levels.OWNED_STORE, "changes to the object store")
         if not cluster_prefix(self._host.options):
             raise CorgiError("store-unusable", "an embedded broker has no object store")
         return _as_job(steward, partial(self._changed, steward, message))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, LeaderEpoch, Slot
 from corgi.base.wake import Wake
 from corgi.broker.objects.cleanup import Cleanup
@@ -58,7 +57,7 @@ class ObjectStorage(Service):
         if steward is not None and steward.custody.current:
             return steward
         is_active = group.replica.leading and group.machine.leader_ballot == group.replica.ballot
-        is_possible = group.level >= levels.OBJECT_STORAGE and not host.options.is_memory(group.id)
+        is_possible = not group.is_gated and not host.options.is_memory(group.id)
         if not (is_active and is_possible):
             return None
         custody = Custody(host, self.stores, group)

@@ -64,7 +64,7 @@ class Steward:
     def must_move(self) -> bool:
         ownership = self.custody.ownership
         is_informed = self._host.meta.nodes.view.version >= ownership.moved_in
-        return self._stores.target != ownership.location and is_informed and self.custody.has_records
+        return self._stores.target != ownership.location and is_informed
 
     @property
     def _is_switching(self) -> bool:

@@ -104,10 +104,20 @@ class Group:
         self.awaited_to = Slot(0)  # other nodes wait for outcomes in the slots up to here
 
     @property
-    def level(self) -> Level:
-        if self.is_serving or self.stopped_at:
+    def reached_level(self) -> Level:
+        """The feature level of the group's log, as applied here or as announced by the leader."""
+        if self.is_serving or self.stopped_at or self.announced is None:
             return self.machine.level
-        return max(levels.REPLICA_SETS, self.announced.level if self.announced else levels.FIRST)
+        return self.announced.level
+
+    @property
+    def level(self) -> Level:
+        """See ``PaxosGroup``."""
+        return max(self.reached_level, levels.SERVED)
+
+    @property
+    def is_gated(self) -> bool:
+        return self.reached_level < levels.SERVED
 
     @property
     def epoch(self) -> LeaderEpoch:

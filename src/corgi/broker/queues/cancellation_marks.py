@@ -1,6 +1,6 @@
-"""Marks in the log for the cancelled jobs that a lender holds, such as an HTTP stream, below feature level 6.
+"""Marks in the log for the cancelled jobs that a lender holds, such as an HTTP stream.
 
-From that level on, ``Settled.cancelled`` records them, and marks are only read until the earlier ones have expired.
+Only logs from before feature level 6 have them. Today, ``Settled.cancelled`` records such jobs.
 
 A new leader releases a lender's settled messages, because their consumer has acknowledged them through another
 connection. A cancelled job is settled too, but may still run. Its mark tells the two apart.
@@ -13,21 +13,11 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import Offset
-from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.queues.workers import Worker
 from corgi.core.state import dedup
-from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import DedupEntry
 from corgi.wire.queue_bounds import LEASE_MS_MAX
-
-
-def write_mark(worker: Worker, offset: Offset) -> None:
-    """Submit the mark for a job of this worker. It is refused if it exists, or if the table of IDs is full."""
-    part = worker.at.part
-    body = encode_data([], (), [data_record(_mark(worker, offset))])
-    part.shared.host.submit(part.group, CommandKind.DATA, body, lambda _: None, timeout_s=SUBMIT_S, fence=part.ballot)
 
 
 def is_marked(worker: Worker, offset: Offset) -> bool:

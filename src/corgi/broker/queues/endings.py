@@ -21,7 +21,6 @@ from enum import Flag, auto
 from itertools import chain, islice, starmap
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, CONSUMER_FENCED, CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
 from corgi.base.offset_ranges import Range, Ranges, contains, difference, ranges_of
@@ -33,7 +32,7 @@ from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.settlements import settlement_batch, submit_settlement
 from corgi.broker.queues.steering.cancelled_leases import mark_cancelled, record_leases
 from corgi.broker.queues.workers import Worker, continuing_jobs
-from corgi.broker.service.end_notices import EndNotices, Notice, Tokens, store
+from corgi.broker.service.end_notices import EndNotices, Notice, Tokens
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.core.state.commands import guard_producer_at
@@ -131,7 +130,7 @@ class Endings:
         with self._host.driver.only_while(part.refusal), self._withholding(consumers, jobs, order):
             unconfirmed = await self._revoke(consumers, jobs, order)
             holds = {at: _hold_of(consumers, at, unconfirmed) for at in _held_among(consumers, jobs, order)}
-            held = [at for at in self._open_among(consumers, holds) if holds[at] in self._takes(consumers, order)]
+            held = [at for at in self._open_among(consumers, holds) if holds[at] in order.takes]
             waiting = [] if isinstance(jobs, range) else self._open_among(consumers, jobs - holds.keys())
             was_tried = any(map(consumers.dispatch.settled.tries.__contains__, waiting))
             stage = Stage(started=bool(held) or was_tried, running=bool(held))
@@ -186,10 +185,6 @@ class Endings:
             if _awaits_lease(consumers, jobs):
                 raise CorgiError("unsettled", "the job's lease is being written")
         return unconfirmed
-
-    def _takes(self, consumers: GroupConsumers, order: Order) -> Hold:
-        forgets_leases = order.cause == Cause.PURGE and self._level(consumers) < levels.PURGED_LEASES
-        return order.takes & ~Hold.TIMED if forgets_leases and not order.ends_leases else order.takes
 
     def _open_among(self, consumers: GroupConsumers, offsets: Iterable[Offset]) -> list[Offset]:
         """Return the committed and unsettled jobs, in order."""
@@ -255,11 +250,6 @@ class Endings:
     async def _bury(self, ending: _Ending, tokens: Tokens) -> bool:
         """Make dead letters of the jobs. Return False if their topic refuses them permanently."""
         consumers, part, error_text = ending.consumers, ending.consumers.part, ending.order.letter
-        if self._host.meta.level < levels.LETTER_ENDINGS:  # from then on, the command with the letter has its error
-            errors = await self._notices.endings_of(
-                part.log.topic, part.log.partition, tokens.values(), error=error_text
-            )
-            await store(self._host, part.group, errors)
         if self._led.settled(part, consumers.name).resets != ending.resets:
             raise CorgiError("unsettled", "the consumer group has just been reset")
         buried: Future[int] = Future()
@@ -325,9 +315,6 @@ class Endings:
         if outcome.error:
             raise error_from_number(outcome.error, outcome.detail)
         self._host.driver.record_write()
-
-    def _level(self, consumers: GroupConsumers) -> levels.Level:
-        return self._host.groups[consumers.part.group].level
 
 
 class _Ending(NamedTuple):

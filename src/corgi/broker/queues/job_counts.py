@@ -153,7 +153,7 @@ class JobCensus:
         """Return False for the jobs that a standby leaves to its primary."""
         if name == NO_GROUP:
             return not ParsedSettings.of(config).follows_jobs
-        return not is_primary_group(name, config, self._host.meta.level, own)
+        return not is_primary_group(name, config, own)
 
     def _consumers_of(self, group: PaxosGroup, topic: Topic, log: PartitionLog) -> list[str]:
         if topic.settings.queues:

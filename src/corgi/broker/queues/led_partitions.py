@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
@@ -159,8 +158,6 @@ class LedPartitions(Service):
         if topic < FIRST_USER_TOPIC or log.settings.compacted:
             raise CorgiError("invalid-argument", "messages of this topic cannot be settled individually")
         group = self._host.groups[number]
-        if group.machine.level < levels.QUEUES:
-            raise CorgiError("unsettled", "the cluster is being raised to the feature level that queues need")
         if self._host.stopping or not group.replica.leading:
             leader = group.replica.route()
             if not leader:

@@ -11,13 +11,12 @@ from itertools import islice
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import NO_CONTROLS, Controls, check_change
 from corgi.base.settlements import Cause
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Hold, Order, purging
@@ -87,7 +86,6 @@ class Management(Service):
     @handles(
         q.ControlQueues,
         permission=consumes,
-        feature=Feature(levels.JOB_QUEUES, "queue controls", at_leader=True),
         audit=rules.audit_control,
     )
     async def control(self, client: ClientSession, message: q.ControlQueues) -> q.ControlQueuesReply:

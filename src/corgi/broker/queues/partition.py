@@ -16,7 +16,6 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, cast
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Offset
 from corgi.base.ports import ClientSession
@@ -157,7 +156,7 @@ class GroupConsumers:
     def examined_end(self) -> Offset:
         """Return the offset before which no unsettled message awaits the group's filter, and have the rest examined."""
         part, settled = self.part, self.dispatch.settled
-        if self.name not in part.log.filters or part.shared.host.groups[part.group].level < levels.FILTERS:
+        if self.name not in part.log.filters:
             return part.log.end
         if settled.examined < part.log.end and part.examine is not None:
             part.examine()

@@ -15,14 +15,13 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count, islice
 
-from corgi.base import levels
 from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.base.settlements import LEASE_EXPIRED
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.broker.queues.dispatch.queue_state import Flight
@@ -63,7 +62,7 @@ class Polls(Service):
         led.when_ended.append(self._ended)
         leasing.when_head_expired.append(self._wake_for_heads)
 
-    @handles(Poll, permission=consumes, feature=Feature(levels.POLLS, "the SQS API", at_leader=True), messaging=True)
+    @handles(Poll, permission=consumes, messaging=True)
     def poll(self, client: ClientSession, correlation: int, message: Poll) -> None:
         answer = partial(_reply, client, correlation, PollReply)
 

@@ -7,7 +7,6 @@ to use the batch's maximum timestamp for each record. The size stays the same.
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import (
     COMMAND_HEADER,
     COMMAND_HEADER_BYTES,
@@ -27,7 +26,7 @@ _APPENDING = (CommandKind.DATA, CommandKind.SPOOLED)
 def with_append_time(state: GroupState, command: Buffer, now_ms: int) -> Buffer:
     """Return the encoded command, or a copy in which the batches for such topics have the timestamp ``now_ms``."""
     _, kind, flags, *_ = COMMAND_HEADER.unpack_from(command)
-    if kind not in _APPENDING or state.level < levels.APPEND_TIME:
+    if kind not in _APPENDING:
         return command
     end = len(command) - (FENCE.size if flags & FLAG_FENCED else 0)
     try:

@@ -7,8 +7,8 @@ loop iteration share a *question*:
 2. Any other node asks the leader, which runs a barrier of its own, and answers with the slot.
 3. The barrier has passed once that slot is applied here, and this node's earlier commands have their outcomes.
 
-This needs a leader that answers directly. In every other case, also below feature level 8, the barrier becomes a
-BARRIER command. That is always correct, and starts a takeover like any command.
+This needs a leader that answers directly. In every other case, also in a group that does not serve, the barrier
+becomes a BARRIER command. That is always correct, and starts a takeover like any command.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.command import CommandKind
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot
 from corgi.base.limits import FORWARD_RETRY_S
@@ -166,7 +166,7 @@ class Reads:
 
     def _source(self, group: Group) -> _Source | None:
         replica = group.replica
-        if group.level < levels.UNWRITTEN_BARRIERS or group.stopped_at:
+        if group.is_gated or group.stopped_at:
             return None
         if replica.tenure is not None:
             return _Source(replica.me, replica.tenure.ballot, group.is_serving) if replica.acceptor.voting else None

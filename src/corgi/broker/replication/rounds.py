@@ -13,7 +13,6 @@ Invariant: the Accepts to one peer leave in their order, and before any later me
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.limits import ROUND_BYTES_MAX, SMALL_ACCEPT_BYTES
@@ -47,8 +46,7 @@ class Rounds:
 
     def open(self) -> None:
         """Collect urgent messages too, until ``close``."""
-        if self._ctx.recorded_level >= levels.SHARED_ROUNDS:
-            self._due = {}
+        self._due = {}
 
     def close(self) -> None:
         """Send the urgent messages, and the others for the same peers."""

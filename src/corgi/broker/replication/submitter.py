@@ -21,10 +21,12 @@ from corgi.base import errors
 from corgi.base.command import Body, CommandKind, encode_append
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
+from corgi.base.levels import SERVED
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.paxos_groups.proposals import NO_FENCE, Proposals
 from corgi.broker.replication.fencing import seal
+from corgi.broker.replication.gate import PATIENCE_S, Gate, Waiting
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.storage.disk_space import DiskSpace
@@ -37,6 +39,7 @@ class Submitter:
     def __init__(self, ctx: NodeContext, disk_space: DiskSpace) -> None:
         self._ctx = ctx
         self._disk_space = disk_space
+        self.gate = Gate(ctx)
         self.shared: list[Proposals] = []  # groups with a shared command that is open in this iteration
 
     def submit(
@@ -67,6 +70,9 @@ class Submitter:
         found = self._ctx.groups[group]
         proposals = found.proposals
         self._ctx.flush_again = True
+        if (found.machine.level < SERVED or self.gate.waiting) and self.gate.holds(found, kind):
+            self._hold(found, kind, body, done, timeout_s, leader_ack, frees_space=frees_space, fence=fence)
+            return
         error, ballot, flags = errors.OK, NO_FENCE, 0
         disk_space = self._disk_space
         fits = group not in disk_space.restricted or disk_space.admits(found, kind, body, frees_space=frees_space)
@@ -96,6 +102,40 @@ class Submitter:
         due_at = wait_s and now + wait_s
         proposals.submit(kind, body, done, now + timeout_s, leader_ack, fence=ballot, flags=flags, due_at=due_at)
 
+    def _hold(
+        self,
+        group: Group,
+        kind: CommandKind,
+        body: Body,
+        done: Callable[[Outcome], None],
+        timeout_s: float,
+        leader_ack: Callable[[], None] | None,
+        *,
+        frees_space: bool,
+        fence: Fence,
+    ) -> None:
+        """Let a command wait at the gate. It keeps its caller's scope, its deadline and its leader's ballot."""
+        ctx = self._ctx
+        now = ctx.clock.now()
+        deadline = now + timeout_s
+        fixed_fence = group.replica.ballot if fence is None else fence
+
+        def submit() -> None:
+            left_s = deadline - ctx.clock.now()
+            self.submit(
+                group.id, kind, body, done,
+                timeout_s=left_s, leader_ack=leader_ack, frees_space=frees_space, fence=fixed_fence,
+            )  # fmt: skip
+
+        def refuse(error: int) -> None:
+            ctx.later(lambda: done(Outcome(ctx.origin, 0, error, (), -1)))
+
+        if type(fence) is not Unfenced and not group.replica.leading:
+            refuse(errors.NOT_LEADER)
+            return
+        until = min(deadline, now + PATIENCE_S)
+        self.gate.add(group.id, Waiting(until, ctx.scopes.bind(submit), ctx.scopes.bind(refuse)))
+
     def append(
         self,
         group: GroupId,
@@ -111,7 +151,8 @@ class Submitter:
         proposals = found.proposals
         shared = proposals.shared
         if shared is None or not shared.takes(timeout_s):
-            if group in self._disk_space.restricted or proposals.full or found.stopped_at:  # submit decides
+            is_unusual = found.is_gated or group in self.gate.waiting or found.stopped_at
+            if is_unusual or group in self._disk_space.restricted or proposals.full:  # submit decides
                 done = partial(receiver.appended, at=0)
                 body = encode_append(topic, partition, batch)
                 self.submit(group, CommandKind.DATA, body, done, timeout_s=timeout_s, fence=Unfenced.REQUEST)

@@ -6,7 +6,7 @@
 Both are decimal text. They are removed from a delayed message, so that a copy of it is not delayed again.
 
 A batch with mixed times is split. The records that are due stay a batch, and those of each later time become a timer.
-From feature level 6, that is split into one timer for each message. All of this is one command, which begins with a
+That is split into one timer for each message. All of this is one command, which begins with a
 placeholder that stands for the whole batch.
 """
 
@@ -16,14 +16,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 
-from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.compression import CODEC_NAMES
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
-from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_placeholder, read_batch
 from corgi.broker.service.dates import required
@@ -107,7 +105,6 @@ def divide(
     date_ms: int | None,
     new_id: Callable[[], bytes],
     delayed: DelayedTimes,
-    level: Level,
     records: list[DecodedRecord] | None = None,
 ) -> list[Append] | None:
     """Return the appends that replace a verified batch, or None if all its records are due.
@@ -150,7 +147,7 @@ def divide(
         appends.append((topic, partition, encode_placeholder(header)))
     if present is not None:
         appends.append((topic, partition, encode_batch(present, codec=codec)))
-    appends += [(DELAY, int(group), part) for part in _timer_batches(by_time, place, codec, now_ms, new_id, level)]
+    appends += [(DELAY, int(group), part) for part in _timer_batches(by_time, place, codec, now_ms, new_id)]
     bytes_max = BATCH_BYTES_MAX + max(BATCH_BYTES_MAX, len(batch))
     if sum(len(part) for _, _, part in appends) > bytes_max:
         raise CorgiError("record-too-large", f"after splitting by delivery time, the batch exceeds {bytes_max} bytes")
@@ -166,20 +163,17 @@ def _timer_batches(
     codec: str,
     now_ms: int,
     new_id: Callable[[], bytes],
-    level: Level,
 ) -> list[bytes]:
     """Return the batches for `__delay` that start the timers of these messages."""
     _, topic, partition = place
     timers: list[_Timer] = []
     shared: list[tuple[bytes, int]] = []
-    splits = level >= levels.SPLIT_TIMERS
     for due, messages in by_time.items():
-        step = MESSAGES_TOGETHER if splits else len(messages)
-        for first in range(0, len(messages), step):
+        for first in range(0, len(messages), MESSAGES_TOGETHER):
             id_ = new_id()
-            together = messages[first : first + step]
+            together = messages[first : first + MESSAGES_TOGETHER]
             timers.append(timer_record(id_, due, topic, partition, encode_batch(together, codec=codec), now_ms))
-            if splits and len(together) > 1:
+            if len(together) > 1:
                 shared.append((id_, len(together)))
     batches = [encode_batch(some) for some in _portions(timers)]
     if shared:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base import dead_letters, job_results, levels
+from corgi.base import dead_letters, job_results
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.compression import PORTABLE_CODEC
 from corgi.base.end_notices import CANCELLED, SOURCE_LABEL, notice_of
@@ -63,7 +63,7 @@ def notice_topic_of(meta: Catalog, topic: TopicId) -> Topic | None:
         target = meta.topics.get(source.settings.ended_topic)
         return None if target is source else target
     target = meta.topics.get(default_ended_topic(source.name))
-    if target is None or meta.level < levels.NOTICE_LABELS or target.config.get(SOURCE_LABEL) != source.name:
+    if target is None or target.config.get(SOURCE_LABEL) != source.name:
         return None
     return target
 
@@ -211,9 +211,7 @@ class EndNotices:
     ) -> Outcome:
         """Submit the command that ends some jobs, together with their endings unless the results topic refuses them."""
         refusal = OK
-        if endings and self._host.groups[home].level < levels.ATOMIC_ENDINGS:
-            await store(self._host, home, endings)
-        elif endings:
+        if endings:
             body = encode_data([*appends, *endings], guards or [guard_producer_at(0, 0)], records)
             outcome = await submit(self._host, home, CommandKind.DATA, body, timeout_s=timeout_s, fence=fence)
             if not _is_final(refusal := outcome.error):
@@ -268,8 +266,7 @@ class _Writer:
         self.total_bytes = 0
         self._notices = _notices_for(host.meta, self.source, group)
         self._results = _results_for(host.meta, self.source, group)
-        holds_batches = job_results.holds_batches(self.source.name, self.source.settings.results_group)
-        self._keeps_batches = holds_batches and host.meta.level >= levels.BATCH_CANCELLATION
+        self._keeps_batches = job_results.holds_batches(self.source.name, self.source.settings.results_group)
         self._host = host
         self._notice = notice
         self._for_notices: list[RecordFields] = []

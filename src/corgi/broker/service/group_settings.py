@@ -29,7 +29,6 @@ OFFLOAD = "assignor.offload.enable"
 BY_DURATION = "by_duration:"
 BOOLEANS = ("true", "false")
 
-_LEVEL_2_KEYS = frozenset((LOCK, ATTEMPTS, START, PAUSE))
 _DIGITS_MAX = 12
 _DURATION = re.compile(
     r"P(?=.)(?:(\d{1,9})D)?(?:T(?=.)(?:(\d{1,9})H)?(?:(\d{1,9})M)?(?:(\d{1,12})(?:[.,](\d{0,9}))?S)?)?",
@@ -134,11 +133,6 @@ def check_combination(stored: Mapping[str, str]) -> None:
         if timing.session_ms <= timing.heartbeat_ms:
             text = f"{prefix}{SESSION} ({timing.session_ms}) must exceed {prefix}{HEARTBEAT} ({timing.heartbeat_ms})"
             raise CorgiError("invalid-argument", text)
-
-
-def needs_level_3(key: str, value: str) -> bool:
-    """Return whether release 0.2.0 would fail to read this stored setting."""
-    return key not in _LEVEL_2_KEYS or value.startswith(BY_DURATION)
 
 
 def timing_of(stored: Mapping[str, str], prefix: str) -> MemberTiming:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from corgi.base import levels
 from corgi.base.command import Body, CommandKind
 from corgi.base.ids import Ballot, Elapsed, GroupId, LeaderEpoch, NodeId, Slot, TopicId
 from corgi.base.levels import Level
@@ -91,7 +90,12 @@ class PaxosGroup(Protocol):
 
     @property
     def level(self) -> Level:
-        """The group's feature level, wherever it is hosted."""
+        """The lowest feature level at which a command that is submitted now can be applied."""
+        ...
+
+    @property
+    def is_gated(self) -> bool:
+        """Whether the group has yet to reach ``levels.SERVED``. Commands wait meanwhile (``replication/gate``)."""
         ...
 
     @property
@@ -267,11 +271,3 @@ def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
 def awaits_topics(host: ServiceHost) -> bool:
     """Return whether this node is still waiting for the topics. Without group 0, it gets them from a peer."""
     return not host.groups[0].is_serving and not host.meta.topics.end
-
-
-def lacks_reserve_reports(host: ServiceHost, group: GroupId) -> bool:
-    """Return whether full disks admit only the commands of a Paxos group that declare ``frees_space``.
-
-    The commands that release 0.7.0 let pass then still declare it, although they free nothing.
-    """
-    return host.groups[group].level < levels.RESERVE_REPORTS

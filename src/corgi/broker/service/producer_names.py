@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corgi.base import levels
 from corgi.base.ids import EVENTS, GroupId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -38,7 +37,7 @@ class ProducerNameLog:
 
     def note(self, producer_id: int, epoch: int, name: str) -> None:
         """Record the name of a new producer, unless it is empty."""
-        if name and self._host.meta.level >= levels.PRODUCER_NAMES:
+        if name:
             batch = encode_name(producer_id, epoch, name, self._host.wall_ms())
             self._host.append(GROUP, EVENTS, int(GROUP), memoryview(batch), self, timeout_s=PATIENCE_S)
 

@@ -49,7 +49,6 @@ class PartitionRoute(NamedTuple):
         keyless: If the topic has queues, whether it accepts records without a key.
         timestamps: The bounds on the records' timestamps, if the topic has any.
         mirrored: Only a mirror may append.
-        check_transactions: If the topic has queues, raises CorgiError unless it accepts two-phase transactions.
         check_size: If the topic has ``max_bytes``, raises CorgiError while it is full.
         check_client: If the topic's partitioner is not the default, raises CorgiError for a client that ignores it.
     """
@@ -64,7 +63,6 @@ class PartitionRoute(NamedTuple):
     keyless: bool = False
     timestamps: TimestampBounds | None = None
     mirrored: bool = False
-    check_transactions: Callable[[], None] | None = None
     check_size: Callable[[], None] | None = None
     check_client: Callable[[ClientSession], None] | None = None
 
@@ -151,7 +149,7 @@ class PartitionRouter(Service):
         if not self._host.groups[group].is_serving:
             raise CorgiError("not-leader", f"partition {partition} of topic {topic} is not hosted on this node")
         log = log_in(self._host.groups[group], topic, partition)
-        if log is None or not log.open:
+        if log is None or not log.open or self._host.groups[group].machine.level < levels.SERVED:
             raise CorgiError("partition-not-open", f"partition {partition} of topic {topic} is not open on this node")
         return group, log
 
@@ -221,19 +219,8 @@ class PartitionRouter(Service):
             keyless=settings.accepts_keyless,
             timestamps=None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms),
             mirrored=settings.is_following,
-            check_transactions=partial(self.check_queue_transactions, group) if settings.queues else None,
             check_client=None if is_default else partial(check_version, name, settings.partitioner),
         )
-
-    def check_queue_transactions(self, group: GroupId) -> None:
-        """Raise CorgiError unless this Paxos group's topics with queues can take part in two-phase transactions."""
-        feature = "transactions across Paxos groups on a topic with queues"
-        try:
-            self._host.require_level(self._host.groups[group].level, levels.QUEUE_TRANSACTIONS, feature)
-        except CorgiError as error:
-            if error.retryable:
-                raise
-            raise CorgiError("invalid-record", error.message) from None  # clients take the other code for the request's
 
 
 class _UnknownPartitions(KeyedPartitions):

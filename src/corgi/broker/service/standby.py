@@ -11,9 +11,8 @@ from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from functools import lru_cache
 
-from corgi.base import levels, mirrors
+from corgi.base import mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.levels import STANDBY_OWN_GROUPS
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.patterns import compile_pattern
@@ -22,7 +21,7 @@ from corgi.core.state.settlement_records import SettledKey
 
 PRIMARY_GROUP = (
     "the topic is a standby, so the jobs of this consumer group run in the primary cluster until it is promoted; to "
-    f"run them here, start the mirror with --exclude-groups, at feature level {STANDBY_OWN_GROUPS} or later"
+    "run them here, start the mirror with --exclude-groups"
 )
 _SELECTIONS_MAX = 1_024  # cached results
 
@@ -33,16 +32,14 @@ class _Match(Enum):
     NEITHER = auto()
 
 
-def is_primary_group(group: str, config: Mapping[str, str], level: levels.Level, own: Collection[str] = ()) -> bool:
+def is_primary_group(group: str, config: Mapping[str, str], own: Collection[str] = ()) -> bool:
     """Return whether only a mirror may change the consumer group's jobs in a topic with these settings.
 
     ``own`` has the partition's own consumer groups, if this node knows them. A label has those of the whole topic.
     """
     settings = ParsedSettings.of(config)
-    if level < levels.STANDBY_JOBS or not settings.follows_jobs:
+    if not settings.follows_jobs:
         return False
-    if level < STANDBY_OWN_GROUPS:
-        return True
     if group in own or mirrors.lists_group(config, mirrors.OWN_GROUPS, group):
         return False
     match = _match(settings.mirror_groups, group)
@@ -55,7 +52,7 @@ def is_primary_group_in(paxos_group: PaxosGroup, log: PartitionLog, group: str) 
     """Like ``is_primary_group``, for a partition that this node hosts."""
     if log.mirror is None:
         return False
-    return is_primary_group(group, log.config, paxos_group.level, paxos_group.machine.settled.own_groups(log))
+    return is_primary_group(group, log.config, paxos_group.machine.settled.own_groups(log))
 
 
 def refusal_of(log: PartitionLog) -> CorgiError:
@@ -68,7 +65,7 @@ def check_own_group(paxos_group: PaxosGroup, key: SettledKey, config: Mapping[st
     machine = paxos_group.machine
     log = machine.partitions.get((key.topic, key.partition))
     own = () if log is None else machine.settled.own_groups(log)
-    if is_primary_group(key.group, config, paxos_group.level, own):
+    if is_primary_group(key.group, config, own):
         raise CorgiError("topic-mirrored", PRIMARY_GROUP)
 
 

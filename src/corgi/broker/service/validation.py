@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader, check_batch, parse_header
+from corgi.base.batch import ATTRIBUTE_CODEC, BatchHeader, check_batch, parse_header
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.full_topics import is_needed_to_shrink
@@ -82,8 +82,6 @@ def check_writable(
         _check_keys(iter_batch(batch, checked=True) if records is None else records)
     if route.queues is not None and records is not None:
         header = parse_header(batch)
-        if header.attributes & ATTRIBUTE_TRANSACTIONAL and route.check_transactions is not None:
-            route.check_transactions()
         _check_queues(records, header.base_offset, route.queues, route, placed=placed)
     if route.delays is not None and not later:
         check_undelayed(batch, parse_header(batch), route.delays(), records)

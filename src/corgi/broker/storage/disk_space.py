@@ -25,7 +25,6 @@ Invariant: everything that a node accepts while its disk is full fits in its exi
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.paxos_groups.context import NodeContext
@@ -130,7 +129,7 @@ class DiskSpace:
 
     def history_limits(self) -> dict[GroupId, int]:
         """Return the bytes of settlements that each Paxos group may keep, for those whose reserve is low."""
-        if not self.restricted or self._ctx.recorded_level < levels.RESERVE_REPORTS:
+        if not self.restricted:
             return {}
         groups = self._ctx.groups
         limit = int(HISTORY_SHARE * self._ctx.wal.segment_bytes / len(groups))

@@ -167,7 +167,7 @@ class Snapshotter:
         """
         self._content = content
         self._scan_from = 1
-        if names and self._ctx.options.level >= levels.REPLICA_SETS:
+        if names and self._ctx.options.level > levels.FIRST:
             self._add_groups(min(max(name.group for name in names) + 1, GROUPS_MAX))
         for name in names:
             if name.group < len(self.durable) and self.durable[name.group] is None:

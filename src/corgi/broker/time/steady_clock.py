@@ -15,19 +15,15 @@ from corgi.base.limits import CLOCK_STEP_MS
 
 
 class SteadyClock:
-    """A clock whose forward steps count only after they have lasted. Clocks are represented as in ``readings``.
+    """A clock whose forward steps count only after they have lasted. Clocks are represented as in ``readings``."""
 
-    ``waited_from_ms`` is the time at which the last confirmed forward step was first seen. The user resets it.
-    """
-
-    __slots__ = ("_hold_ms", "_new_until_ms", "_since_ms", "_steady", "_step", "waited_from_ms")
+    __slots__ = ("_hold_ms", "_new_until_ms", "_since_ms", "_steady", "_step")
 
     def __init__(self, hold_s: float, steady: int | None = None) -> None:
         """``steady`` is the clock's previous reading. With None, its first reading is trusted."""
         self._hold_ms = int(hold_s * 1000)
         self._steady = steady
         self._new_until_ms: int | None = None
-        self.waited_from_ms = 0
         self._step = 0  # the smallest step seen since ``_since_ms``
         self._since_ms: int | None = None
 
@@ -45,8 +41,6 @@ class SteadyClock:
         elif abs(step) < abs(self._step):
             self._step = step
         if now_ms - self._since_ms >= self._hold_ms:
-            if self._step > 0:
-                self.waited_from_ms = steady + self._since_ms
             steady += self._step
             self._since_ms = None
         self._steady = steady

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.paxos_groups.context import NodeContext
@@ -42,7 +41,7 @@ class Ticks:
         if now >= self._slow_check_at:
             self._slow_check_at = now + SLOW_CHECK_S
             for group in self._ctx.groups:
-                if self._idle_s(group, now) >= SLOW_TICK_S - SLOW_CHECK_S and _can_tick(group):
+                if self._idle_s(group, now) >= SLOW_TICK_S - SLOW_CHECK_S and group.replica.leading:
                     self._tick(group, now)
         for group in self._watch.select(lambda group: self._may_need_tick(group, now)):
             if self._idle_s(group, now) >= TICK_S:
@@ -53,7 +52,7 @@ class Ticks:
 
     def _may_need_tick(self, group: Group, now: float) -> bool:
         """Return False once the group needs only slow ticks. A busy group is not searched for deadlines."""
-        return _can_tick(group) and (self._idle_s(group, now) < TICK_S or self._is_pending(group.machine))
+        return group.replica.leading and (self._idle_s(group, now) < TICK_S or self._is_pending(group.machine))
 
     def _tick(self, group: Group, now: float) -> None:
         self._tried_at[group.id] = now
@@ -64,7 +63,3 @@ class Ticks:
         if machine.dedup_until_ms > now_ms or self._has_transactions(machine.group):
             return True
         return any(settled.tries.waits_after(now_ms) for _, settled in machine.settled.items())
-
-
-def _can_tick(group: Group) -> bool:
-    return group.machine.level >= levels.ELAPSED_TIME and group.replica.leading

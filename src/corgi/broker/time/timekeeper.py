@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from math import inf
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.tuples import new
@@ -35,7 +34,6 @@ class Timekeeper:
 
     Attributes:
         steps: How often this node's own clock has stepped.
-        confirmed_from_ms: When the last confirmed forward step was first seen, by the earlier date. The user resets it.
     """
 
     def __init__(self, ctx: NodeContext) -> None:
@@ -56,7 +54,6 @@ class Timekeeper:
         self._reported = {"clock": False, "date": False}
         self.steps = 0
         self.on_moved = NO_WAKE  # the confirmed date has moved against the monotonic clock
-        self.confirmed_from_ms = 0
         self._update()
 
     # -- for services --------------------------------------------------------------------------------------------------
@@ -88,8 +85,6 @@ class Timekeeper:
             stored_ms = max(machine.timeline.trusted_ms() for machine in machines)
             self._deletions = SteadyClock(self._ctx.options.clock_hold_s, stored_ms - now_ms)
         judged = self._deletions.judge(self._date, now_ms)
-        if self._deletions.waited_from_ms:
-            self.confirmed_from_ms, self._deletions.waited_from_ms = self._deletions.waited_from_ms, 0
         return now_ms + min(judged, self._confirmed)
 
     def steady_s(self) -> float:
@@ -197,7 +192,7 @@ class Timekeeper:
         elif earliest > -inf:
             self._earliest, self._latest = earliest, latest
         self._stamp = self._stamp_origin()
-        ctx.dates_values = self._date is not None or ctx.recorded_level < levels.ELAPSED_TIME
+        ctx.dates_values = self._date is not None
 
     def _first_date(self, readings: list[Reading], agreed: tuple[float, float]) -> float | None:
         """Return the date for a node that has none, if a peer or a majority provides one."""
@@ -226,14 +221,7 @@ class Timekeeper:
             self.on_moved()
 
     def _stamp_origin(self) -> int:
-        """Return the origin of ``now_ms``.
-
-        A stamp that is too late only makes a message seem younger. Below ELAPSED_TIME, it would also end durations.
-        """
-        if self._ctx.recorded_level < levels.ELAPSED_TIME:
-            if self._confirmed is not None:
-                return self._confirmed
-            return int(self._earliest) if self._earliest > -inf else self._own
+        """Return the origin of ``now_ms``. A stamp that is too late only makes a message seem younger."""
         if self._known or self._date is None:
             return int(self._latest) if self._latest < inf else int(max(self._earliest, self._own))
         return self._date

@@ -38,7 +38,7 @@ from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.core.paxos.node_messages import GroupLoad
 from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
 from corgi.core.state.commands import guard_topic_absent, guard_topic_at
-from corgi.core.state.declared_settings import UNDECLARED, Declaration, SettingsChange, declaration_after
+from corgi.core.state.declared_settings import UNDECLARED, SettingsChange, declaration_after
 from corgi.core.state.freeze import check_frozen_change
 from corgi.core.state.local_retention import changed_settings
 from corgi.core.state.outcomes import Outcome
@@ -59,7 +59,6 @@ from corgi.core.state.topics import (
     TopicRecord,
     Topics,
     created_id,
-    default_anchor,
     encode_topic_record,
     family_anchor,
 )
@@ -335,8 +334,7 @@ class Administration(Service):
             first = await self._first_group_with_replicas(settings.replicas, request.deadline)
             if not first:
                 del config["replicas"]
-        anchor_of = family_anchor if self._host.meta.level >= levels.ADDED_GROUPS else default_anchor
-        anchor = message.anchor if message.anchor >= 0 else anchor_of(name, groups)
+        anchor = message.anchor if message.anchor >= 0 else family_anchor(name, groups)
         guards = [guard_topic_absent(name)]
         if message.colocate_with:
             beside = await self._find(request, message.colocate_with)
@@ -350,18 +348,15 @@ class Administration(Service):
             groups = beside.groups
             first = beside.first
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
-        source = source_of_letters(name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
+        source = source_of_letters(name, self._topics.by_name)
         inherited = defaults.keys() - message.config.keys()
         change = SettingsChange({}, config, message.config, message.kafka_texts, inherited)
-        declaration = self._declaration(UNDECLARED, change)
+        declaration = declaration_after(UNDECLARED, change)
         record = TopicRecord(0, message.partitions, anchor, groups, config, first, source, declaration=declaration)
         record = self._placed(record, balance=message.anchor < 0)
         if settings.in_memory:
             await self._check_memory_groups(request.deadline)
         return _Change(name, record, guards)
-
-    def _declaration(self, present: Declaration, change: SettingsChange) -> Declaration:
-        return declaration_after(present, change) if self._host.meta.level >= levels.DECLARED_SETTINGS else UNDECLARED
 
     def _is_derived(self, message: CreateTopic) -> bool:
         """Return whether a new topic is for letters, results or batches, whose partitions do not follow a key."""
@@ -372,8 +367,6 @@ class Administration(Service):
 
         Until Paxos groups are added, the hash of the names balances the topics, and the load is ignored.
         """
-        if self._host.meta.level < levels.ADDED_GROUPS:
-            return record
         groups = list(map(GroupId, range(record.first, record.first + record.groups)))
         added = () if record.first else self._host.meta.nodes.view.added
         groups += [GroupId(self._groups + self._memory_groups + index) for index in added]
@@ -443,7 +436,7 @@ class Administration(Service):
             self.check_memory()
         record = TopicRecord(topic.topic, partitions, topic.anchor, topic.groups, config, topic.first)
         change = SettingsChange(topic.config, config, message.config, message.kafka_texts, inherited)
-        record = replace(record, declaration=self._declaration(topic.declaration, change))
+        record = replace(record, declaration=declaration_after(topic.declaration, change))
         guard = guard_topic_at(topic.name, topic.topic, topic.version)
         return _Change(topic.name, self._placed(record), [guard], topic)
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot, GroupId, Slot
@@ -163,7 +162,7 @@ class Chunking(Service):
         groups.update({group.id: group for group in self._watch.take()})
         stale = []
         for number, group in sorted(groups.items()):
-            if group.replica.leading and group.level >= levels.CHUNKS:
+            if group.replica.leading and not group.is_gated:
                 term = self._terms[number] = self._term_of(group)
                 if term.stale or term.slot != group.machine.applied:
                     stale.append(term)

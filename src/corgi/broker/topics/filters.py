@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.filters import FILTER_LABEL
 from corgi.base.ports import ClientSession
 from corgi.broker.access.check import Check
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -35,7 +34,7 @@ class GroupFilters(Service):
         self._host = host
         self._administration = administration
 
-    @handles(SetFilter, permission=_may_set, feature=Feature(levels.FILTERS, "filters"), audit=_audit)
+    @handles(SetFilter, permission=_may_set, audit=_audit)
     async def set_filter(self, client: ClientSession, message: SetFilter) -> SetFilterReply:
         await self._store(message)
         return SetFilterReply(OK)

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.chunks import directory_of
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError, error_from_number
@@ -142,7 +141,7 @@ class Offloading(Service):
 
     def _leads(self, group: PaxosGroup) -> bool:
         """Return whether this node leads, and has applied the first command of its term."""
-        is_active = group.replica.leading and group.level >= levels.OBJECT_STORAGE
+        is_active = group.replica.leading and not group.is_gated
         return is_active and group.machine.leader_ballot == group.replica.ballot
 
     def _check(self, now: float) -> Iterator[None]:
@@ -272,10 +271,8 @@ class Offloading(Service):
         if directory is None:
             raise CorgiError("unsettled", "the batches could not be copied")
         await self._host.steps.next_step()
-        table = b""
-        if group.level >= levels.OBJECT_BLOCKS:
-            block_bytes = self._host.options.object_bytes // BLOCKS_PER_OBJECT
-            table = await in_turns(self._host, encode_table(group.id, upload.slot, copy.chunk, directory, block_bytes))
+        block_bytes = self._host.options.object_bytes // BLOCKS_PER_OBJECT
+        table = await in_turns(self._host, encode_table(group.id, upload.slot, copy.chunk, directory, block_bytes))
         origin = Slot(max(1, *directory.slots))
         times = directory.times[0], directory.times[-1]
         batches = log.topic, log.partition, copy.run.first, copy.run.end, copy.run.size

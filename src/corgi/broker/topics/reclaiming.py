@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Generator
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
@@ -101,7 +100,7 @@ class Reclaiming(Service):
             if not term.stale:
                 term.stale = True
                 self.wake()
-        elif group.level >= levels.SETTLED_CLEANUP:
+        elif not group.is_gated:
             self._terms[group.id] = _Term(group)
             self.wake()
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import check
 from corgi.base.ids import GroupId, TopicId
@@ -106,8 +105,6 @@ class PartitionReconciler:
             work.sweep_at = None
             work.to_check.update(dict.fromkeys(self._topics().by_id))
             work.to_check.update(dict.fromkeys(group.machine.open_partitions))
-        if work.to_check and now >= work.not_before and self._awaits_level(group):
-            work.not_before = now + RETRY_S
         checked = 0
         while (
             work.to_check
@@ -125,13 +122,6 @@ class PartitionReconciler:
                     Scope(self._host.scopes, subject, restart=restart).fail(error)
         if not (work.to_check or work.busy or work.sweep_at):
             del self.work[group.id]
-
-    def _awaits_level(self, group: PaxosGroup) -> bool:
-        """Return whether an added Paxos group is so new that it would apply commands by the rules of level 2."""
-        if group.machine.level >= levels.ADDED_GROUPS:
-            return False
-        added = self._host.meta.nodes.view.added
-        return bool(added) and group.id - self._host.options.first_groups in added
 
     def _reconcile(self, group: PaxosGroup, work: _Work, topic: TopicId) -> int:
         """Submit the next command for one topic, if it needs one. Return the number of partitions checked."""

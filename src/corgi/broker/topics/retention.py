@@ -26,7 +26,6 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import (
     CHECKPOINTS,
@@ -34,7 +33,6 @@ from corgi.base.ids import (
     EVENTS,
     FIRST_USER_TOPIC,
     GROUPS,
-    META,
     TRANSACTIONS,
     GroupId,
     Offset,
@@ -169,8 +167,6 @@ class Retention(Service):
         quiet = self._quiet.setdefault(group.id, {})
         for log in logs:
             allowance -= 1
-            if log.topic == META and group.machine.level < levels.TRIMMED_META:
-                continue
             if scopes.failures and scopes.is_set_aside(RETENTION, log):
                 continue
             try:

@@ -13,13 +13,12 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes, on_topic
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
@@ -165,7 +164,6 @@ class Traces(Service):
     @handles(
         t.RecordTrace,
         permission=consumes,
-        feature=Feature(levels.TRACE_NOTES, "recording failed attempts"),
         messaging=True,
     )
     async def record(self, client: ClientSession, request: t.RecordTrace) -> t.RecordTraceReply:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
@@ -25,8 +24,6 @@ from corgi.broker.transactions.transactions import Transactions
 from corgi.core.state.producer_names import EPOCHS_PER_NAME
 from corgi.core.state.transaction_rules import EPOCH_MAX
 from corgi.wire.transaction_messages import EndTransaction, OpenTransaction
-
-FEATURE = "Kafka's transaction protocol 2"
 
 
 class Epochs:
@@ -95,8 +92,6 @@ class Epochs:
             empty = OpenTransaction(name, producer_id, epoch, OPEN_OR_NEXT, (), (), 0, message.timeout_ms)
             await self._transactions.begin(empty)
             return
-        home = self._host.groups[self._decisions.home(name)]
-        self._host.require_level(home.level, levels.TRANSACTION_EPOCHS, FEATURE)
         state = Phase.COMMIT if message.commit else Phase.ABORT
         decided = replace(record, state=state, epoch=min(epoch + 1, EPOCH_MAX), ended_by=(producer_id, epoch))
         await unless_overtaken(self._decisions.write(name, record, decided, attempts.remaining_s))

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.broker.service.barriers import META_GROUP
@@ -47,8 +46,7 @@ class Fencing:
         """Fence everything older than the record just written, in every Paxos group."""
         known = self._host.options.durable
         operations = [self._decisions.mark(known, written, False, remaining_s)]
-        if self._host.groups[self._decisions.home(name)].level >= levels.REPLICA_SETS:
-            operations.append(self._host.driver.start(self._fence_new_groups(len(known), written, remaining_s)))
+        operations.append(self._host.driver.start(self._fence_new_groups(len(known), written, remaining_s)))
         await all_done(operations)
 
     async def _fence_new_groups(self, first: int, written: TransactionState, remaining_s: float) -> None:

@@ -167,7 +167,7 @@ class Prepared:
         return t.PrepareReply(OK, "")
 
     def _keys(self, group: GroupId, message: t.Prepare | t.Settle) -> tuple[bytes, bytes]:
-        return prepared_keys(message.id, message.topic, message.partition, self._host.groups[group].level)
+        return prepared_keys(message.id, message.topic, message.partition)
 
     def _is_stored_here(self, group: GroupId, message: t.Prepare) -> bool:
         """Return whether this node serves the Paxos group, and has stored an earlier attempt of the request."""

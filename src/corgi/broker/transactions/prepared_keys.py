@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import struct
 
-from corgi.base import levels
 from corgi.core.state.transaction_records import PREPARED
 
 _END_OF_ID = b"\xff"  # occurs in no UTF-8 text
 _PLACE = struct.Struct(">IH")
 
 
-def prepared_keys(id_: str, topic: int, partition: int, level: levels.Level = levels.NEWEST) -> tuple[bytes, bytes]:
-    """Return the key under which a message is stored at this level, and the one that it would have at another."""
+def prepared_keys(id_: str, topic: int, partition: int) -> tuple[bytes, bytes]:
+    """Return the key under which a message is stored and the one that old logs have for it."""
     shared = PREPARED + id_.encode()
     own = shared + _END_OF_ID + _PLACE.pack(topic, partition)
-    return (own, shared) if level >= levels.PARTITION_PREPARED_IDS else (shared, own)
+    return own, shared
 
 
 def prepared_id(key: bytes) -> str:

@@ -10,13 +10,12 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from zlib import crc32
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import ServiceHost, lacks_reserve_reports
+from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, write
 from corgi.broker.transactions.queries import RECORD
@@ -54,16 +53,6 @@ class Records:
         applied = home.machine.transaction_records.by_key.get(key_of(name)) if home.is_serving else None
         return max(applied or NO_RECORD, self._reported.get(name) or NO_RECORD)
 
-    def now_ms(self, name: str) -> int:
-        """Return the start time for a transaction of ``name``, as a date.
-
-        A leader of release 0.4.0 measures the timeout from it, so there it is not before the known log time.
-        """
-        home = self._host.groups[self.home(name)]
-        if home.level >= levels.ELAPSED_TIME:
-            return self._host.wall_ms()
-        return max(home.machine.log_time_ms if home.is_serving else self.get(name).log_time_ms, self._host.wall_ms())
-
     async def confirm(self, name: str, remaining_s: float) -> None:
         """Wait until ``get`` reflects every write that completed before this call."""
         if self.is_local(name):
@@ -94,7 +83,7 @@ class Records:
                 CommandKind.DATA,
                 command,
                 timeout_s=remaining_s,
-                frees_space=ends or lacks_reserve_reports(self._host, home),
+                frees_space=ends,
                 fence=Unfenced.GUARDED,
             )
         except CorgiError as error:

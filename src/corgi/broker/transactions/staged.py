@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, check_batch
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import (
@@ -115,9 +114,6 @@ class StagedTransactions:
         groups = tuple(sorted({batch.group for batch in batches} | checkpoints.keys() | acknowledgements.keys()))
         if any(map(self._host.options.is_memory, groups)):
             raise CorgiError("invalid-argument", IN_MEMORY)
-        for group in (self._decisions.home(message.name), *groups):
-            if self._host.groups[group].level < levels.STAGED_TRANSACTIONS:
-                raise CorgiError("unsupported-version", "single-request transactions need a higher feature level")
         request = _Request(
             self._host, self._decisions, self._transactions, message, batches, checkpoints, acknowledgements, groups
         )
@@ -266,7 +262,7 @@ class _Request:
             groups=self._groups,
             partitions=tuple((batch.topic, batch.partition) for batch in self._batches),
             life_ms=message.life_ms,
-            started_ms=self._decisions.records.now_ms(message.name),
+            started_ms=self._host.wall_ms(),
         )
 
     def _submit(self, group: GroupId, kind: CommandKind, body: bytes) -> Future[Outcome]:

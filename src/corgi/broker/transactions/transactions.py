@@ -16,7 +16,6 @@ from contextlib import nullcontext
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, OK, Code, CorgiError
@@ -94,7 +93,6 @@ class Transactions:
         """
         decisions = self._decisions
         attempts = Attempts(self._host, decisions, name, timeout_ms)
-        resumed_by = mine if self._home_level(name) >= levels.REPEATED_INITS else None
         while True:
             record = await attempts.read()
             if mine is not None and not still_owns_name(record, mine):
@@ -102,17 +100,14 @@ class Transactions:
                 await attempts.refuse_or_refresh(fenced)
             elif record is not None and record.state == Phase.OPEN:
                 aborted = _replace(record, state=Phase.ABORT, epoch=min(record.epoch + 1, EPOCH_MAX))
-                aborted = _replace(aborted, resumed_by=resumed_by)
-                written = await unless_overtaken(decisions.write(name, record, aborted, attempts.remaining_s))
-                # With ``resumed_by``, the new epoch may belong to a repeat of this request, and already be in use.
-                if written and mine is not None and resumed_by is None:
-                    mine = aborted.producer_id, aborted.epoch
+                aborted = _replace(aborted, resumed_by=mine)
+                await unless_overtaken(decisions.write(name, record, aborted, attempts.remaining_s))
             elif record is not None and record.state != Phase.DONE:
                 await unless_overtaken(decisions.finish(name, attempts.remaining_s))
-            elif record is not None and resumed_by and record.resumed_by == resumed_by and record.epoch < EPOCH_MAX:
+            elif record is not None and mine and record.resumed_by == mine and record.epoch < EPOCH_MAX:
                 if attempts.current:  # the record is written, but an earlier attempt may have failed before the fence
                     if record.number:  # a name's first record has no predecessor, whichever ID the client has named
-                        await self.fencing.fence(name, _fence_of(resumed_by, record), attempts.remaining_s)
+                        await self.fencing.fence(name, _fence_of(mine, record), attempts.remaining_s)
                     self._names.note(record.producer_id, record.epoch, client)
                     return record
                 await attempts.refresh()
@@ -120,7 +115,7 @@ class Transactions:
                 await self._producers.prepare()
             else:
                 successor, fence = self._next_epoch(name, record, life_ms)
-                successor = _replace(successor, resumed_by=resumed_by)
+                successor = _replace(successor, resumed_by=mine)
                 if await unless_overtaken(decisions.write(name, record, successor, attempts.remaining_s)):
                     if fence is not None:
                         await self.fencing.fence(name, fence, attempts.remaining_s)
@@ -133,17 +128,12 @@ class Transactions:
         """Return the record of the next epoch or of a new producer ID, and the one that fences its predecessor."""
         if record is None:
             return TransactionState(self.new_id(), 0, 0, life_ms=life_ms), None
-        if self._home_level(name) >= levels.STAGED_TRANSACTIONS:
-            # Parts of the next transaction may be stored without a record, so that one is ended too.
-            record = _replace(record, number=record.number + 1)
+        record = _replace(record, number=record.number + 1)
         if record.epoch >= EPOCH_MAX - 1:
             successor = TransactionState(self.new_id(), 0, record.number, life_ms=life_ms)
             return successor, _replace(record, epoch=EPOCH_MAX)
         successor = _replace(record, epoch=record.epoch + 1, timed_out=False, life_ms=life_ms, ended_by=None)
         return successor, successor
-
-    def _home_level(self, name: str) -> levels.Level:
-        return self._host.groups[self._decisions.home(name)].level
 
     def new_id(self) -> int:
         """Return an unused producer ID. The source of IDs must be ready."""
@@ -198,7 +188,7 @@ class Transactions:
                 await attempts.refuse_or_refresh(ended)
                 continue
             if record.number == number:
-                opened = _replace(record, life_ms=max(record.life_ms, self._lease_ms(message)))
+                opened = _replace(record, life_ms=max(record.life_ms, message.lease_ms))
             elif record.state == Phase.OPEN:
                 raise CorgiError("transaction-in-progress", f"transaction {record.number} has not ended")
             elif record.state == Phase.DONE or decisions.markers_applied(name, record):
@@ -211,15 +201,11 @@ class Transactions:
                 return number
 
     def _next_transaction(self, record: TransactionState, number: int, message: t.OpenTransaction) -> TransactionState:
-        now_ms = self._decisions.records.now_ms(message.name)
-        life_ms = self._lease_ms(message) or message.life_ms or record.life_ms or LIFE_MS
+        now_ms = self._host.wall_ms()
+        life_ms = message.lease_ms or message.life_ms or record.life_ms or LIFE_MS
         return TransactionState(
             record.producer_id, record.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms
         )
-
-    def _lease_ms(self, message: t.OpenTransaction) -> int:
-        """Return the request's lease, or 0 while a node of an older release could ignore its renewals."""
-        return message.lease_ms if self._home_level(message.name) >= levels.RENEWED_TRANSACTIONS else 0
 
     def _open_in_groups(self, message: t.OpenTransaction, remaining_s: float) -> Future[None]:
         """Open the transaction in its Paxos groups. The record must already list them."""
@@ -403,7 +389,6 @@ def acknowledgements_by_group(
     by_group: dict[GroupId, list[Acknowledgement]] = {}
     for acknowledgement in acknowledgements:
         group = router.to_write(acknowledgement.topic, acknowledgement.partition).group
-        router.check_queue_transactions(group)
         by_group.setdefault(group, []).append(Acknowledgement(*msgspec.structs.astuple(acknowledgement)))
     return by_group
 

@@ -32,12 +32,12 @@ from corgi.broker.service.bounds import check_range
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
-from corgi.broker.service.host import ServiceHost, lacks_reserve_reports
+from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.audit_budget import AuditBudget
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.core.state.directory import Change, changed, encode_change, feature_of
+from corgi.core.state.directory import Change, changed, encode_change
 from corgi.core.state.outcomes import Outcome
 
 META_GROUP = GroupId(0)
@@ -75,24 +75,20 @@ class Changes:
             self.validate(edit)
             self._check_lockouts(edit)
         level = self._host.groups[META_GROUP].level
-        if level >= levels.OWNERS:
-            ended = [Edit("end-sessions", edit.user) for edit in edits if self._replaces_password(edit)]
-            edits += [edit for edit in ended if edit not in edits]
+        ended = [Edit("end-sessions", edit.user) for edit in edits if self._replaces_password(edit)]
+        edits += [edit for edit in ended if edit not in edits]
         # An inbox creates tokens all day. They grant nothing new, and would push real changes out of the audit log.
         audited = [edit for edit in edits if not (edit.token and edit.token.topic and self._is_own_token(caller, edit))]
         users = self._authority.directory.users
         owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
         all_edits = (*owners, *edits, *self._kept_lockouts(edits))  # ``owners`` fail if one was just removed
         change = Change(all_edits, keep_admin=self._needs_admin())
-        for feature, needed in filter(None, map(feature_of, edits)):
-            self._host.require_level(level, needed, feature)
         if any(edit.action == "confirm-tokens" for edit in edits):
             self._check_confirmable(level)
-        if level >= levels.OWNERS:
-            change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
+        change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         self._check_administrator(change, level)
         written = self._submit(caller, change, list(map(entry_of, audited)), timeout_s)
-        return self._host.driver.start(self._complete(caller, edits, written, has_owners=level >= levels.OWNERS))
+        return self._host.driver.start(self._complete(caller, edits, written))
 
     def _check_confirmable(self, level: levels.Level) -> None:
         """A restored cluster may begin at the level of its backup, but all its nodes know unconfirmed tokens."""
@@ -140,14 +136,11 @@ class Changes:
         locked = filter(self._authority.policy.is_locked_out, removed)
         return [Edit("grant", rules=(record_of(lockout_of(name)),)) for name in locked]
 
-    async def _complete(
-        self, caller: Caller, edits: list[Edit], written: Future[None], *, has_owners: bool
-    ) -> list[Edit]:
+    async def _complete(self, caller: Caller, edits: list[Edit], written: Future[None]) -> list[Edit]:
         ends_own = any(edit.action == "end-sessions" and edit.user == caller.principal.user for edit in edits)
         with self._sparing(caller) if ends_own else nullcontext():
             await written
-            if has_owners:
-                await self._outlast_removals([edit.user for edit in edits if edit.action == "add-user"])
+            await self._outlast_removals([edit.user for edit in edits if edit.action == "add-user"])
         return edits
 
     def import_files(self, caller: Caller, request: str, timeout_s: float) -> Future[None]:
@@ -177,10 +170,6 @@ class Changes:
 
     def copy(self, caller: Caller, copy: UserCopy, timeout_s: float) -> Future[None]:
         """Apply changes from the cluster that this one is a standby of. Raises CorgiError."""
-        level = self._host.groups[META_GROUP].level
-        self._host.require_level(level, levels.COPIED_USERS, "copying users")
-        if any(user.old_credentials for user in copy.users):
-            self._host.require_level(level, levels.OLD_PASSWORDS, "copying an old password")
         _validate_copy(copy)
         edits = [
             *[Edit("remove-user", name) for name, _ in copy.removed],
@@ -222,7 +211,7 @@ class Changes:
         """Copy the first administrator into an empty directory, so that nodes that join later know it."""
         admin = self._authority.policy.files.first_admin
         meta = self._host.groups[META_GROUP]
-        if admin is None or not meta.replica.leading or meta.level < levels.USERS:
+        if admin is None or not meta.replica.leading or meta.is_gated:
             return
         if self._seeding is None or self._seeding.done:
             entry = ("add-user", admin.name, "the first administrator")
@@ -354,15 +343,13 @@ class Changes:
     def _submit(self, caller: Caller | None, change: Change, entries: list[Entry], timeout_s: float) -> Future[None]:
         host = self._host
         authority = self._authority
-        host.require_level(host.groups[META_GROUP].level, levels.USERS, "users")
         if not authority.directory.version:
             secret = authority.random_bytes(SECRET_BYTES)
             change = replace(change, secret=secret, first_admin=authority.policy.files.first_admin)
         body = encode_change(change, audit_batch(caller, entries, host.wall_ms()))
         # Programs create tokens all day, which would use up the part of a full disk that is kept for deletions.
         adds_token = any(edit.action == "create-token" for edit in change.edits)
-        is_routine = adds_token and not lacks_reserve_reports(host, META_GROUP)
-        return host.driver.start(self._write(body, timeout_s, frees_space=not is_routine))
+        return host.driver.start(self._write(body, timeout_s, frees_space=not adds_token))
 
     async def _write(self, body: bytes, timeout_s: float, *, frees_space: bool) -> None:
         kind = CommandKind.USERS

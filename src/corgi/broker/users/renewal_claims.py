@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession
 from corgi.broker.access.authority import Authority
@@ -80,7 +79,6 @@ class RenewalClaims(Service):
             await self._authority.verify(message.token)
         finally:
             self._verifying.discard(client)
-        self._host.require_level(self._host.groups[META].level, levels.RENEWAL_CLAIMS, "claiming a renewal")
         query = ClaimQuery(message.session, message.gateway, message.hold_ms)
         is_granted = await self._queries.query_one(self._table.kind, META, query, QUERY_S, current=False)
         return ClaimRenewalReply(bool(is_granted))

@@ -12,7 +12,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.providers import OutsideIdentity
@@ -112,11 +111,11 @@ class Users(Service):
         caller.refresh()
         return caller.permits("/metrics", Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
 
-    def owner_for(self, client: ClientSession, topic: TopicId, level: levels.Level) -> Owner | None:
+    def owner_for(self, client: ClientSession, topic: TopicId) -> Owner | None:
         """Return the owner of a client's future messages, or None if the client is not a user.
 
         For an outside identity, that is the entry which lets it publish, since its token will not be there to ask.
-        The subject is recorded beside it, for a lockout. ``level`` is that of the Paxos group that stores the owner.
+        The subject is recorded beside it, for a lockout.
         """
         caller = self._caller(client)
         if caller.principal.outside is None:
@@ -126,7 +125,7 @@ class Users(Service):
         owner = self.owner_named(publisher)
         if owner is None and caller.mode == "required":
             return Owner(caller.principal.user, self.copy.directory.version)  # it is suspended, instead of unchecked
-        if owner is not None and level >= levels.OWNER_SUBJECTS:
+        if owner is not None:
             return replace(owner, subject=caller.principal.user)
         return owner
 

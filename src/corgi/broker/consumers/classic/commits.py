@@ -3,7 +3,7 @@
 The coordinator checks a commit, and it is fenced again when it is applied: it names the member and the owner epoch of
 its generation. If the cursor does not name them yet, the unit is transferred first. KIP-848 members commit for the
 units that they hold, and transfer nothing. A client that is not a member may commit while the group is empty, and the
-cursor then has no owner. Unlike native checkpoints, these offsets may move backwards, and from feature level 9 they may
+cursor then has no owner. Unlike native checkpoints, these offsets may move backwards, and they may
 be negative.
 """
 
@@ -12,14 +12,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import (
     BY_CODE,
     BY_NUMBER,
     CONSUMER_FENCED,
     NOT_LEADER,
-    OFFSET_OUT_OF_RANGE,
     OK,
     UNSETTLED,
     CorgiError,
@@ -135,10 +133,10 @@ class ClassicCommits:
         if entry.offset >= 0:
             return OK
         try:
-            group = self._router.to_write(entry.topic, entry.partition).group
+            self._router.to_write(entry.topic, entry.partition)
         except CorgiError as error:
             return error.kind.number
-        return OK if self._host.groups[group].level >= levels.KAFKA_OFFSETS else OFFSET_OUT_OF_RANGE
+        return OK
 
     async def forget(
         self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float

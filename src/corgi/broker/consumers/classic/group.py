@@ -19,9 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from enum import Enum
 
-from corgi.base import levels
 from corgi.base.errors import OK
-from corgi.base.levels import Level
 from corgi.broker.consumers.classic.member import (
     NEVER,
     Fault,
@@ -57,7 +55,7 @@ class ClassicGroup:
     """One classic group. Times are monotonic seconds.
 
     ``join_delay_s`` is how long the first members of an empty group wait for others. Generations start above ``floor``.
-    ``empty_assignment`` is for members that the leader leaves out. ``level`` returns the record's feature level.
+    ``empty_assignment`` is for members that the leader leaves out.
     """
 
     def __init__(
@@ -68,7 +66,6 @@ class ClassicGroup:
         join_delay_s: float,
         floor: int = 0,
         empty_assignment: Callable[[str], bytes] = lambda _: b"",
-        level: Callable[[], Level] = lambda: levels.NEWEST,
     ) -> None:
         self.state = State.EMPTY
         self.generation = stored.generation if stored else floor
@@ -78,7 +75,6 @@ class ClassicGroup:
         self.members: dict[str, Member] = {}
         self.size: RecordSize[bytes] = RecordSize()
         self._supporters: Counter[str] = Counter()  # how many members support each protocol
-        self._level = level
         self.transferring = False  # the assignments are in the record, and units are being transferred
         self.due_at = NEVER  # when ``expire`` must next be called
         self._is_assigned = True  # the current generation has its assignments
@@ -155,10 +151,9 @@ class ClassicGroup:
         has_common = any(self._supporters[one] - (one in supported) == others for one in names)
         if others and (request.protocol_type != self.protocol_type or not has_common):
             return Fault.INCONSISTENT_PROTOCOL
-        level = self._level()
         size = Member(name, request, now, self.size.subscriptions).size
-        bytes_max = record_bytes_max(level) * JOINED_PERCENT // 100
-        fits = self.size.admits(size, None if own is None else own.size, level, bytes_max)
+        bytes_max = record_bytes_max() * JOINED_PERCENT // 100
+        fits = self.size.admits(size, None if own is None else own.size, bytes_max)
         return OK if fits else Fault.TOO_MANY_MEMBERS
 
     def _admit(self, name: str, request: Join, now: float) -> Member:
@@ -346,9 +341,8 @@ class ClassicGroup:
 
     def _assign(self, assignments: Mapping[str, bytes], now: float) -> None:
         members = [member for member in self.members.values() if member.joined]
-        level = self._level()
         assigned_bytes = sum(ASSIGNMENT_BYTES + len(assignments.get(one.name, b"")) for one in members)
-        if self.size.stored_bytes(level) + assigned_bytes > record_bytes_max(level):
+        if self.size.shared_bytes + assigned_bytes > record_bytes_max():
             self._cut(self.members[self.leader], Fault.TOO_LARGE)
             self._prepare(now)
             return
@@ -521,4 +515,4 @@ class ClassicGroup:
         stored = StoredClassic(
             self.generation, self._is_assigned, self.protocol_type, self.protocol, self.leader, members
         )
-        self._body = encode_classic(stored, [member.prefixes for member in self.members.values()], self._level())
+        self._body = encode_classic(stored, [member.prefixes for member in self.members.values()])

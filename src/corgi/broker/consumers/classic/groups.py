@@ -208,7 +208,6 @@ class ClassicGroups(Service):
             join_delay_s=self._host.options.classic_join_delay_s,
             floor=floor,
             empty_assignment=empty_assignment,
-            level=lambda: self._host.groups[term.group].level,
         )
         transfers = Transfers(self._host, name, term.owners, lambda: self._mark(coordinated))
         coordinated = term.classic[name] = CoordinatedGroup(name, term, group, transfers)

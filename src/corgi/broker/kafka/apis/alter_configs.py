@@ -40,7 +40,7 @@ async def handle(call: Call[Request]) -> Response:
         wanted = {config.name: config.value for config in resources[i].configs}
         if len(wanted) < len(resources[i].configs):
             raise CorgiError("invalid-argument", "a configuration key appears twice")
-        stated = call.context.topic_keys(topic.config).settings(wanted, call.context.level)
+        stated = call.context.topic_keys(topic.config).settings(wanted)
         return TopicChange(resets_except(wanted) | stated, dict.fromkeys(topic.declaration.texts) | wanted)
 
     def values(i: int, keys: Iterable[str]) -> Settings:

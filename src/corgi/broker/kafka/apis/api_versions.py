@@ -68,10 +68,7 @@ def handle(call: Call[Request]) -> None:
         error = Code.INVALID_REQUEST
     apis = sorted(call.context.apis.items())
     versions = tuple([Versions(key, *api.advertised) for key, api in apis])
-    level = call.context.node.meta.level
-    if level < levels.TRANSACTION_EPOCHS:
-        call.answer(Response(error, versions))
-        return
+    level = max(call.context.level, levels.SERVED)
     supported = SupportedFeature(_TRANSACTION_VERSION, 1, 2)
     finalized = FinalizedFeature(_TRANSACTION_VERSION, 2, 2)
     call.answer(Response(error, versions, 0, (supported,), level, (finalized,)))

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.errors import BY_CODE, CorgiError
+from corgi.base.errors import CorgiError
 from corgi.broker.consumers.assignment import ASSIGNORS
 from corgi.broker.consumers.consumer_members import INTERVAL_MS, ConsumerHeartbeat, ConsumerHeartbeatResult
 from corgi.broker.kafka.api import Api, Call, bodies
@@ -69,8 +69,6 @@ async def handle(call: Call[Request]) -> Response:
     members = call.context.services.consumer_members
     result = await result_or(members.heartbeat(call.session, request.group, heartbeat, call.reply_to), _failed)
     code = consumer_group_code_of(result.error)
-    if result.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
-        code = Code.INVALID_REGULAR_EXPRESSION if request.pattern else Code.UNSUPPORTED_ASSIGNOR
     assignment = None if result.assignment is None else _assignment(call, result)
     return Response(0, code, result.text or None, result.member or None, result.epoch, result.interval_ms, assignment)
 

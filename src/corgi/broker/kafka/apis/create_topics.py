@@ -103,7 +103,7 @@ async def _create(call: Call[Request], twice: set[object], topic: Wanted) -> Res
         settings = _settings(call, topic)
     except _RefusedError as error:
         return Result(name, NO_UUID, error.code, error.why)
-    texts = texts_to_record({config.name: config.value for config in topic.configs}, call.context.level)
+    texts = texts_to_record({config.name: config.value for config in topic.configs})
     if call.request.validate_only:
         if unconfirmed := await confirm_topics(call):
             return Result(name, NO_UUID, code_of(unconfirmed), "the topics could not be confirmed")
@@ -159,9 +159,7 @@ def _settings(call: Call[Request], topic: Wanted) -> dict[str, str]:
     replicas = max([topic.replicas, *(len(one.nodes) for one in topic.assignments)])
     own = {"replicas": str(replicas)} if replicas > call.context.replication() else {}
     try:
-        settings = call.context.topic_keys(own).settings(
-            {config.name: config.value for config in topic.configs}, call.context.level
-        )
+        settings = call.context.topic_keys(own).settings({config.name: config.value for config in topic.configs})
     except CorgiError as error:
         raise _RefusedError(Code.INVALID_CONFIG, error.message) from None
     return {key: value for key, value in settings.items() if value is not None} | own

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.broker.kafka.api import Api, Call, Renewal, bodies
@@ -50,7 +49,7 @@ async def handle(call: Call[Request]) -> Response:
     )
     services = call.context.services.transactions
     try:
-        if call.version >= _NEW_EPOCH and call.context.node.recorded_level >= levels.TRANSACTION_EPOCHS:
+        if call.version >= _NEW_EPOCH:
             record = await services.epochs.end(message, call.client_id)
             return Response(0, Code.NONE, record.producer_id, record.epoch)
         await services.transactions.decide(message)

@@ -47,7 +47,7 @@ async def handle(call: Call[Request]) -> Response:
             if config.name in wanted:
                 raise CorgiError("invalid-argument", f"{config.name} appears twice")
             wanted[config.name] = _value(config, topic)
-        return TopicChange(call.context.topic_keys(topic.config).settings(wanted, call.context.level), wanted)
+        return TopicChange(call.context.topic_keys(topic.config).settings(wanted), wanted)
 
     def values(i: int, _keys: Iterable[str]) -> Settings:
         for config in resources[i].configs:

@@ -1,7 +1,7 @@
 """OffsetCommit (8), versions 2 to 9: commits offsets for a member, or for any client while the group is empty.
 
 These are the checkpoints of native consumers, extended with Kafka's leader epoch and metadata. An offset beyond the end
-of the partition is accepted from feature level 2 on, and a negative one from level 9 on. The retention time of versions
+of the partition is accepted, and so is a negative one. The retention time of versions
 2 to 4 is ignored: only the cluster setting ``offset_expiry_ms`` makes offsets expire.
 """
 

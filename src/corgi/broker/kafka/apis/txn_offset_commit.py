@@ -36,7 +36,6 @@ _OF_GROUPS = frozenset(
     BY_CODE[code].number for code in ("consumer-fenced", "transaction-in-progress", "offset-out-of-range")
 )
 _FOR_PRODUCERS = {
-    Code.OFFSET_OUT_OF_RANGE: Code.INVALID_REQUEST,  # a negative offset, below feature level 9
     Code.STALE_MEMBER_EPOCH: Code.ILLEGAL_GENERATION,  # producers do not know member epochs
     # After either code, clients look up the coordinator and retry. kafkajs raises both to the application.
     Code.NOT_COORDINATOR: Code.COORDINATOR_NOT_AVAILABLE,

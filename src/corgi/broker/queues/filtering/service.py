@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.filters import filters_in
 from corgi.base.ids import TopicId
 from corgi.broker.queues.filtering.examiner import Examiner
@@ -85,7 +84,7 @@ class Filtering(Service):
         """Have a partition examined if the nodes dispatch its messages: it has queues, or a share group."""
         machine = group.machine
         log = machine.partitions.get((topic, partition))
-        if log is None or not (log.filters and group.replica.leading and machine.level >= levels.FILTERS):
+        if log is None or not (log.filters and group.replica.leading):
             return
         if log.settings.queues or log.filters.keys() & machine.settled.by_partition.get((topic, partition), {}).keys():
             self._led.with_partition(topic, partition, self._start, lambda _error, _text: None)

@@ -7,7 +7,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.flows import EntryKind
@@ -17,7 +16,7 @@ from corgi.base.part_names import is_steps_name, source_of_steps
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.check import Check
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs, manages
 from corgi.broker.queues.flows import edits
 from corgi.broker.queues.flows.journals import READ_BYTES, RECORD_BYTES, Journals, Round
@@ -37,7 +36,6 @@ from corgi.core.state.topics import Topic
 from corgi.wire import flow_messages as f
 
 START_S = 3.0  # for which a request waits while the partition's flows are being loaded
-_FEATURE = Feature(levels.FLOWS, "steps", at_leader=True)
 _WITH_PUBLIC_VALUES = (EntryKind.CALL, EntryKind.SUBMITTED)  # but the digest of a call's arguments is private
 Key = tuple[TopicId, int]
 
@@ -78,7 +76,7 @@ class Flows(Service):
 
     # Requests
 
-    @handles(f.UpdateFlows, permission=_may_update, feature=_FEATURE, messaging=True)
+    @handles(f.UpdateFlows, permission=_may_update, messaging=True)
     async def update(self, client: ClientSession, message: f.UpdateFlows) -> f.UpdateFlowsReply:
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = (await self._leader_of(part)).journals
@@ -101,7 +99,7 @@ class Flows(Service):
                 room -= sum([one.size + len(one.text) for one in states[-1].entries])
         return f.UpdateFlowsReply(OK, "", tuple(states), self._host.wall_ms())
 
-    @handles(f.SubmitChildren, permission=_may_submit, feature=_FEATURE, messaging=True)
+    @handles(f.SubmitChildren, permission=_may_submit, messaging=True)
     async def submit_children(
         self, client: ClientSession, message: f.SubmitChildren, payload: memoryview
     ) -> f.SubmitChildrenReply:
@@ -151,7 +149,7 @@ class Flows(Service):
             raise CorgiError("invalid-argument", "each child needs a token of its own")
         return jobs
 
-    @handles(f.SendValue, permission=manages, feature=_FEATURE, messaging=True)
+    @handles(f.SendValue, permission=manages, messaging=True)
     async def send_value(self, client: ClientSession, message: f.SendValue) -> f.SendValueReply:
         async with self._tools.led.leading(message.topic, message.partition) as part:
             await self._tools.led.barrier(part)
@@ -175,7 +173,7 @@ class Flows(Service):
         head = heads[message.job.token]
         return head is not None and edits.digest_of(message.entry) in head.sent
 
-    @handles(f.ReadFlow, permission=awaits_jobs, feature=_FEATURE, messaging=True)
+    @handles(f.ReadFlow, permission=awaits_jobs, messaging=True)
     async def read_flow(self, client: ClientSession, message: f.ReadFlow) -> f.ReadFlowReply:
         """Read without the leader's memory, so that this also works in a standby and in a frozen topic."""
         async with self._tools.led.leading(message.topic, message.partition) as part:
@@ -251,7 +249,7 @@ class Flows(Service):
     def _is_due(self, source: Topic, partition: int) -> bool:
         """Return whether this node has to lead the flows of a partition. Those of a copy belong to another cluster."""
         group = self._host.groups[source.group_of(partition)]
-        if self._host.stopping or not group.replica.leading or self._host.meta.level < levels.FLOWS:
+        if self._host.stopping or not group.replica.leading or group.is_gated:
             return False
         steps = self._tools.topics.existing(source)
         return steps is not None and not any(

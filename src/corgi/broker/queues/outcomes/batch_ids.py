@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.offset_ranges import contains
 from corgi.base.ports import ClientSession
 from corgi.base.setting_values import UNLIMITED
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import manages
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -31,7 +31,6 @@ from corgi.core.state.dedup import ID_BYTES, BatchEntry, Freed, Published, commi
 from corgi.core.state.index import PartitionLog
 from corgi.wire.outcome_messages import ClaimBatchId, ClaimBatchIdReply
 
-_FEATURE = Feature(levels.BATCH_IDS, "a batch's dedup_id", at_leader=True)
 _CONTENDED = "another batch with this dedup_id is being submitted"
 
 
@@ -43,7 +42,7 @@ class BatchIds(Service):
         self._led = led
         self._records = records
 
-    @handles(ClaimBatchId, permission=manages, feature=_FEATURE, messaging=True)
+    @handles(ClaimBatchId, permission=manages, messaging=True)
     async def claim(self, client: ClientSession, message: ClaimBatchId) -> ClaimBatchIdReply:
         digest = blake2b(message.dedup_id, digest_size=ID_BYTES, person=b"batch").digest()
         key = portable_key(message.topic, message.partition, digest)

@@ -7,7 +7,6 @@ because it could then follow a later record about the job.
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.trace_records import CommitDetail
@@ -43,7 +42,7 @@ class EndingNotes(Service):
             work = self._led.find_consumers(jobs.key)
             if work is not None and (worker := work.holder_of(first)):  # else it may be an old command, applied again
                 self._write(group, jobs.key, TraceNote(id_, worker, commit=CommitDetail(handled=(jobs.offsets,))))
-        elif group.level >= levels.DELETION_NOTES:
+        else:
             self._write(group, jobs.key, DeletionNote(id_, "", deleted=(jobs.offsets,)))
 
     def _write(self, group: PaxosGroup, key: SettledKey, note: TraceNote) -> None:

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.access.permissions import awaits_jobs, manages
 from corgi.broker.queues.flows.service import Flows
@@ -55,9 +55,6 @@ BARRIER_S = 5.0
 PROGRESS_S = 0.1  # between checks for new progress
 EXPIRY_S = 1.0  # between checks of an expired job that a worker still holds
 DOUBT_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0)  # between checks of the jobs in doubt; a long poll repeats the last one
-_FEATURE = Feature(levels.JOB_RESULTS, "job results", at_leader=True)
-_CONTINUING = Feature(levels.CONTINUED_JOBS, "continuing a job", at_leader=True)
-_OUTBOX = Feature(levels.OUTBOX_JOBS, "jobs from an outbox", at_leader=True)
 
 Cancel = Callable[[ClientSession, CancelJob], Awaitable[object]]
 
@@ -96,7 +93,7 @@ class JobOutcomes(Service):
         self._expected: dict[bytes, set[Inquiry]] = {}  # by the token of a job without a position
         led.when_ended.append(self._ended)
 
-    @handles(AwaitJobs, permission=awaits_jobs, feature=_FEATURE, messaging=True)
+    @handles(AwaitJobs, permission=awaits_jobs, messaging=True)
     async def await_jobs(self, client: ClientSession, message: AwaitJobs) -> AwaitJobsReply:
         deadline = Deadline(self._host, message.wait_ms / 1000)
         async with self._led.leading(message.topic, message.partition) as part:
@@ -151,7 +148,7 @@ class JobOutcomes(Service):
         if inquiry.in_doubt:
             raise CorgiError("unsettled", "a worker that may hold the job has not answered yet")
 
-    @handles(CancelSubmittedJob, permission=manages, feature=_FEATURE, audit=_audit_cancel)
+    @handles(CancelSubmittedJob, permission=manages, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
         request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
         async with self._led.leading(message.topic, message.partition) as part:
@@ -165,7 +162,7 @@ class JobOutcomes(Service):
         )
         return CancelSubmittedJobReply(OK)
 
-    @handles(ContinueJob, permission=manages, feature=_CONTINUING, messaging=True)
+    @handles(ContinueJob, permission=manages, messaging=True)
     async def continue_job(self, client: ClientSession, message: ContinueJob) -> ContinueJobReply:
         """Write the record for the caller, who may lack the right to write results."""
         async with self._led.leading(message.topic, message.partition) as part:
@@ -173,7 +170,7 @@ class JobOutcomes(Service):
             await self._flows.continued(part, message.job, message.offset)
         return ContinueJobReply(OK)
 
-    @handles(RecordJobs, permission=manages, feature=_OUTBOX, messaging=True)
+    @handles(RecordJobs, permission=manages, messaging=True)
     async def record_jobs(self, client: ClientSession, message: RecordJobs) -> RecordJobsReply:
         """Write the records for a relay, and wake the requests that wait for these jobs."""
         async with self._led.leading(message.topic, message.partition) as part:

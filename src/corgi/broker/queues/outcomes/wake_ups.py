@@ -16,7 +16,6 @@ from math import inf
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, decode_bits, encode_bits
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.part_names import batches_name, is_batches_name, results_name, source_of_batches
@@ -182,7 +181,7 @@ class _Waker:
         for partition in range(topic.partitions):
             group = self._host.groups[topic.group_of(partition)]
             log = log_in(group, topic.topic, partition) if group.replica.leading else None
-            if log is not None and group.level >= levels.SLEEPING_BATCHES and _table_of(group, log).postponed:
+            if log is not None and _table_of(group, log).postponed:
                 logs.append((group, log))
         return logs
 

@@ -4,7 +4,7 @@ If the dead-letter partition is in the source's Paxos group, one command stores 
 each is dead-lettered exactly once. The broker creates the topic that way. If it is in another Paxos group (an operator
 created it, or the source was recreated), the copies are stored first. Each takes a deduplication ID, so a leader that
 repeats the work after a failure in between stores none twice. Reopening a message frees its ID, because it may fail
-again. Below feature level 6, only the copies for a ``redrive_topic`` have IDs.
+again.
 
 The command that settles a submitted job also stores its error in the results topic (``job_results.ending_key``).
 
@@ -21,7 +21,7 @@ from itertools import groupby, takewhile
 from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
-from corgi.base import job_results, levels, part_names
+from corgi.base import job_results, part_names
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import (
@@ -152,7 +152,7 @@ class DeadLetterTopics:
         """Return the dead-letter topic, or None while it is being created or given more partitions."""
         name = part_names.dead_topic(source.name, group)
         topic = self._host.meta.topics.get(name)
-        label = part_names.group_label(name, group) if self._host.meta.level >= levels.LETTER_GROUP_LABELS else {}
+        label = part_names.group_label(name, group)
         if topic is None:
             config = {"max_batch_bytes": str(BATCH_BYTES_MAX), **label}
             if source.settings.in_memory:
@@ -245,7 +245,7 @@ class DeadLetters:
         """Let these messages have new dead letters. Call it before they are reopened. Raises CorgiError."""
         topics = self._host.meta.topics
         source = topics.by_id.get(part.log.topic)
-        if source is None or self._host.meta.level < levels.FREED_IDS:
+        if source is None:
             return
         topic = self.redrive_topic(part, group) or topics.get(part_names.dead_topic(source.name, group))
         if topic is None:
@@ -254,7 +254,6 @@ class DeadLetters:
         keys = tuple([self._dedup_id(part, key, offset, topic) for offset in offsets])
         body = encode_data([], records=[data_record(dedup.Freed(keys))])
         for other in _other_groups(topic, part) if keys else ():
-            self._host.require_level(self._host.groups[other].level, levels.FREED_IDS, "reopening a message")
             await write(self._host, other, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=Unfenced.REQUEST)
 
     def redrive_topic(self, part: Partition, group: str) -> Topic | None:
@@ -298,7 +297,7 @@ class DeadLetters:
         if not letters:
             self._written(job)
             return
-        deduplicates = self._takes_dedup_ids(job, topic)
+        deduplicates = _other_groups(topic, job.part)
         home: list[_Append] = []
         copies: list[_Copy] = []
         size_max = 0
@@ -329,7 +328,7 @@ class DeadLetters:
         """Return the errors of submitted jobs, unless the results topic would refuse them and thereby the letters."""
         part = job.part
         is_results_group = job.key.group == part.log.settings.results_group
-        if not is_results_group or self._host.meta.level < levels.LETTER_ENDINGS:
+        if not is_results_group:
             return []
         results = results_beside(self._host, part.group, part.log)
         if results is None or results.frozen or results.mirror is not None:
@@ -344,11 +343,6 @@ class DeadLetters:
         batch = encode_batch(endings)
         return [(results.topic, results.partition, batch)] if len(batch) <= results.batch_bytes_max else []
 
-    def _takes_dedup_ids(self, job: _Job, topic: Topic) -> bool:
-        if job.target is None and self._host.meta.level < levels.LETTER_DEDUP_IDS:
-            return False
-        return bool(_other_groups(topic, job.part))
-
     def _dedup_id(self, part: Partition, key: SettledKey, offset: Offset, topic: Topic) -> bytes:
         group = self._host.groups[part.group]
         settled = group.machine.settled.find(key) if group.is_serving else None
@@ -361,8 +355,6 @@ class DeadLetters:
     def _encode(self, job: _Job, source: Topic, topic: Topic, letters: Sequence[_Letter]) -> list[_Append]:
         source_bytes = max([len(one.stored.batch) for one in letters if one.stored is not None], default=0)
         bytes_max = d.letter_bytes_max(source.name, source_bytes)
-        if self._host.meta.level < levels.LARGE_DEAD_LETTERS:
-            bytes_max = BATCH_BYTES_MAX
         routed = [
             (*route_letter(one.fields, job.key.partition, topic.partitions, topic.settings), one.stored)
             for one in letters

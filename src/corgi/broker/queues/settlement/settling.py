@@ -18,7 +18,7 @@ from typing import Protocol, cast
 
 import msgspec
 
-from corgi.base import legacy_settlements, levels
+from corgi.base import legacy_settlements
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.dead_letters import COPY_WINDOW_MS
@@ -159,8 +159,6 @@ class Settling(Service):
             has_begun = True
             index_of(part)
             self._led.check_own_group(part, message.group)
-            if message.postponed:
-                self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "postponing a job")
             if message.mode != Mode.SESSION:
                 self._settle_receipts(part, client, message, self._results(part, message, payload), reply)
             elif message.cause == Cause.PURGE:
@@ -393,8 +391,6 @@ class Settling(Service):
     ) -> tuple[tuple[int, int, int], ...]:
         """Return the entries for the retry table. Those that do not fit wait in this leader's memory only."""
         level = self._host.groups[part.group].machine.level
-        if level < levels.ELAPSED_TIME and not message.attempts:
-            now_ms = self._host.wall_ms()  # log time can stand still: all retries would look repeated
         capacity = tries_max(level)
         free, entries = capacity - len(settled.tries), []
         verdicts = dict.fromkeys(message.postponed, Verdict.POSTPONE)
@@ -558,7 +554,7 @@ def _entry_of(message: SettleMessages) -> DedupEntry | None:
 
 def _accepts_entries(machine: Machine) -> bool:
     """Return False also for a full table of deduplication IDs, which must not prevent reopening messages."""
-    return machine.level >= levels.DATA_RECORDS and len(machine.dedup_ids) < dedup.IDS_MAX
+    return len(machine.dedup_ids) < dedup.IDS_MAX
 
 
 def _check_stored(

@@ -1,4 +1,4 @@
-"""Share locks across a change of leader, from feature level 4 on.
+"""Share locks across a change of leader.
 
 The log names the holder of each lock: the member, and the node that delivered the message. A Kafka client sends an
 acknowledgement only to that node, and drops it if it knows that the node no longer leads. Neither may stall the key:
@@ -12,9 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.ids import Offset, TopicId
 from corgi.broker.queues.dispatch.timed_leases import member_number
 from corgi.broker.queues.settlement.leasing import Terms
 from corgi.broker.queues.settlement.settlements import submit_settlement
@@ -23,10 +22,6 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.core.state.settled import ranges_of
 from corgi.core.state.settlement_records import SettledKey, Settlement
-
-
-def logs_holders(host: ServiceHost, group: GroupId) -> bool:
-    return host.groups[group].level >= levels.FENCED_WRITES
 
 
 def take_over_locks(host: ServiceHost, share: Share, terms: Terms) -> None:
@@ -51,10 +46,7 @@ def forward_acceptance(
     except CorgiError:
         then(False)
         return
-    if logs_holders(host, group):
-        holder = member_number(session.member, host.options.node)
-        settlement = Settlement(ranges_of(offsets), by=session.by, holder=holder, if_locked=True)
-        key = SettledKey(session.group, *partition)
-        submit_settlement(host, group, key, settlement, lambda outcome: then(not outcome.error), Unfenced.GUARDED)
-    else:
-        then(False)
+    holder = member_number(session.member, host.options.node)
+    settlement = Settlement(ranges_of(offsets), by=session.by, holder=holder, if_locked=True)
+    key = SettledKey(session.group, *partition)
+    submit_settlement(host, group, key, settlement, lambda outcome: then(not outcome.error), Unfenced.GUARDED)

@@ -29,7 +29,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing
 from corgi.broker.queues.shares.acquisition import Acquisition
-from corgi.broker.queues.shares.locks import forward_acceptance, logs_holders, take_over_locks
+from corgi.broker.queues.shares.locks import forward_acceptance, take_over_locks
 from corgi.broker.queues.shares.sessions import (
     ACCEPT,
     GAP,
@@ -400,7 +400,7 @@ class Shares(Service):
                 leased=tuple(sorted(delivery.runs + renewal.runs)),
                 lease_flags=delivery.flags + renewal.flags,
                 by=share.session.by,
-                holder=share.holder if logs_holders(self._host, work.part.group) else 0,
+                holder=share.holder,
             )
             written = partial(self._written, exchange, part, share, delivery)
             self._led.write_settlement(work.part, work.name, settlement, written)

@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import islice
 
-from corgi.base import levels
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Cause, Verdict
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -41,7 +40,6 @@ class Backoffs(Service):
     @handles(
         ExpediteJobs,
         permission=consumes,
-        feature=Feature(levels.STEERED_JOBS, "running a job now", at_leader=True),
         audit=rules.audit_expedite,
     )
     async def expedite(self, client: ClientSession, message: ExpediteJobs) -> ExpediteJobsReply:

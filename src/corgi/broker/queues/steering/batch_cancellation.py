@@ -15,14 +15,14 @@ from contextlib import ExitStack
 from itertools import chain, islice, starmap
 from typing import TypeVar
 
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.offset_ranges import contains
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields
 from corgi.base.settlements import Cause
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.access.permissions import manages
 from corgi.broker.queues.endings import Endings, Hold, Order, withholding
@@ -41,7 +41,6 @@ T = TypeVar("T")
 Tokens = dict[Offset, bytes]
 
 STEP_JOBS = 500
-_FEATURE = Feature(levels.BATCH_CANCELLATION, "cancelling the jobs of a batch", at_leader=True)
 
 
 def _audit(request: CancelBatchJobs, name_of: NameOf) -> Entry:
@@ -60,13 +59,13 @@ class BatchCancellations(Service):
         self._copies = copies
         self._read = read
 
-    @handles(ReadBatch, permission=manages, feature=_FEATURE)
+    @handles(ReadBatch, permission=manages)
     async def read_batch(self, client: ClientSession, message: ReadBatch) -> ReadBatchReply:
         async with self._led.leading(message.topic, message.partition) as part:
             await self._led.barrier(part)
             return ReadBatchReply(OK, "", await self._copies.batch_value(part, message.job, message.offset))
 
-    @handles(CancelBatchJobs, permission=manages, feature=_FEATURE, audit=_audit)
+    @handles(CancelBatchJobs, permission=manages, audit=_audit)
     async def cancel(self, client: ClientSession, message: CancelBatchJobs) -> CancelBatchJobsReply:
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)

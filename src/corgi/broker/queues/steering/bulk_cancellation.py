@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from corgi.base import levels
 from corgi.base.dead_letters import size_of
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK
@@ -20,7 +19,7 @@ from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields
 from corgi.base.settlements import Cause
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Order
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -61,7 +60,6 @@ class BulkCancellations(Service):
     @handles(
         CancelTasks,
         permission=rules.may_cancel_tasks,
-        feature=Feature(levels.END_NOTICES, "cancelling tasks by name", at_leader=True),
         audit=rules.audit_cancel_tasks,
     )
     async def cancel(self, client: ClientSession, message: CancelTasks) -> CancelTasksReply:

@@ -17,13 +17,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import blake2b
 
-from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.offset_ranges import contains
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Cause
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Hold, Order, Stage, withholding
@@ -57,7 +56,6 @@ class Cancellations(Service):
     @handles(
         CancelJob,
         permission=consumes,
-        feature=Feature(levels.STEERED_JOBS, "cancelling a job", at_leader=True),
         audit=rules.audit_cancel,
     )
     async def cancel(self, client: ClientSession, message: CancelJob) -> CancelJobReply:
@@ -92,16 +90,13 @@ class Cancellations(Service):
         """Return the recorded answer, if the client repeats its request."""
         machine = self._host.groups[part.group].machine
         for stage in (_NEW, _TRIED, _RUNNING):
-            if machine.dedup_ids.find(_entry_of(message, stage, machine.level).id) is not None:
+            if machine.dedup_ids.find(_entry_of(message, stage).id) is not None:
                 return stage
         return None
 
     def _records_of(self, part: Partition, message: CancelJob, stage: Stage) -> list[tuple[int, bytes]]:
         machine = self._host.groups[part.group].machine
-        is_full = len(machine.dedup_ids) >= dedup.IDS_MAX - 1  # a lender's mark takes another ID
-        if is_full and machine.level < levels.RESERVED_DEDUP_IDS:
-            return []
-        return [request_entry(_entry_of(message, stage, machine.level), machine.level)]
+        return [request_entry(_entry_of(message, stage), machine.level)]
 
 
 def job_over(offset: int) -> CorgiError:
@@ -109,12 +104,11 @@ def job_over(offset: int) -> CorgiError:
     return CorgiError("job-over", f"the job at offset {offset} is already settled, or is not stored")
 
 
-def _entry_of(message: CancelJob, stage: Stage, level: int) -> DedupEntry:
-    may_have_copies = message.job and level >= levels.CONTINUED_JOBS
+def _entry_of(message: CancelJob, stage: Stage) -> DedupEntry:
     call = b"cancel job/%d/%d/%d/%d/%b" % (
         message.topic,
         message.partition,
-        -1 if may_have_copies else message.offset,  # a repeated request may name another of the job's messages
+        -1 if message.job else message.offset,  # a repeated request may name another of the job's messages
         sum(stage),
         message.token,
     )

@@ -11,9 +11,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.ids import Offset
-from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import Worker, continuing_jobs
@@ -21,16 +19,10 @@ from corgi.core.state.settlement_records import Settlement
 
 
 def record_leases(consumers: GroupConsumers, offsets: Iterable[Offset], cancellation: Settlement) -> Settlement:
-    """Return the settlement with the jobs' session leases. Below level 6, write lenders' marks instead."""
-    part = consumers.part
+    """Return the settlement with the jobs' session leases."""
     taker_of = consumers.dispatch.in_flight.taker_of
     workers = {offset: taker for offset in offsets if isinstance(taker := taker_of(offset), Worker)}
     if not workers:
-        return cancellation
-    if part.shared.host.groups[part.group].level < levels.SETTLEMENT_FIELDS:
-        for offset, worker in workers.items():
-            if worker.attachment.lends:
-                write_mark(worker, offset)
         return cancellation
     leases = tuple([(offset, holder_number(worker.name)) for offset, worker in workers.items()])
     return replace(cancellation, cancelled=leases, cancelled_over=_ended_leases(consumers))

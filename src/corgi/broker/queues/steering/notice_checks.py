@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.errors import OK, CorgiError
@@ -53,9 +52,7 @@ class NoticeChecks(Service):
     def _without_target(self, source: Topic) -> str:
         meta = self._host.meta
         name = source.settings.ended_topic or default_ended_topic(source.name)
-        if not source.settings.ended_topic and meta.level < levels.NOTICE_LABELS:
-            remedy = f"run: corgi topic alter {source.name} --config ended_topic={name}"
-        elif not source.settings.ended_topic and meta.topics.get(name) is not None:
+        if not source.settings.ended_topic and meta.topics.get(name) is not None:
             remedy = f"run: corgi topic alter {name} --config {SOURCE_LABEL}={source.name}"
         else:
             remedy = f"start a worker of release 0.7.0 or later that may publish to and consume {name}"

@@ -83,7 +83,7 @@ class Coordinators(Scenario):
     def _judge(self, group: GroupId, transfer: Owner) -> None:
         made_in = (0, 0) if transfer.term is None else (transfer.term.ballot, transfer.term.number)
         readers = [term.fence.term for term in self._terms_of(transfer.group) if group not in term.unseen]
-        later = [term for term in readers if term is not None and (term.ballot, term.number) > made_in]
+        later = [term for term in readers if (term.ballot, term.number) > made_in]
         if self.tally.fails("late-claim", later):
             self.context.violate("late-claim", f"{transfer} took effect after {later[0]} had read the owners")
 
@@ -92,7 +92,7 @@ class Coordinators(Scenario):
         home = kept_in(name, self.cluster.options.groups)
         for process in filter(None, map(self.cluster.process_of, self.cluster.members)):
             term = process.node.services.terms.current.get(home)
-            if term is not None and term.begun and term.fence.complete:
+            if term is not None and term.begun:
                 yield term
 
 
