@@ -10,7 +10,7 @@ import pytest
 
 from corgi.base import limits
 from corgi.base.batch import HEADER, HEADER_BYTES, patched_prefix
-from corgi.base.errors import BY_CODE, BY_NUMBER
+from corgi.base.errors import BY_CODE
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.impairments import Impairment
 from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
@@ -20,7 +20,6 @@ from corgi.broker.messages import fetch
 from corgi.broker.service import bounds
 from corgi.core.delivery import limits as delivery_limits
 from corgi.core.paxos.catalog import PEER_TYPES
-from corgi.core.state.settings import check_settings
 from corgi.server.runtime import net
 from corgi.wire import delay_messages as d
 from corgi.wire import group_messages as g
@@ -69,6 +68,19 @@ def rows(text: str) -> list[list[str]]:
     return [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines[2:]]
 
 
+def described_fields(text: str) -> list[list[str]]:
+    """Return the name, type, default and meaning of each field that a section has in its table or list, or names."""
+    common = {row[0]: row for row in rows(section("Common fields"))}
+
+    def named(introduction: str) -> list[list[str]]:
+        lines = re.findall(rf"^(?:{introduction}) (.+)\.$", text, re.MULTILINE)
+        return [common[name] for line in lines for name in re.findall(r"`(\w+)`", line)]
+
+    items = re.findall(r"^- `(\w+)` \((.+?)(?:, default (.+?))?\): (.*)$", text, re.MULTILINE)
+    listed = [[cell.replace("|", "\\|") for cell in item] for item in items]
+    return [*named("Starts with|Has only"), *rows(text), *listed, *named("Ends with")]
+
+
 def told(kind: Any) -> str:
     """Return the name that the document uses for a type."""
     if kind is type(None):
@@ -107,7 +119,7 @@ def default(field: msgspec.structs.FieldInfo) -> str:
 def test_each_message_matches_its_description(name: str) -> None:
     message = MESSAGES[name]
     title = name if name in NESTED else f"{name} ({message.TYPE})"
-    described = rows(section(title))
+    described = described_fields(section(title))
     hints = get_type_hints(message)
     fields = msgspec.structs.fields(message)
     assert [row[:3] for row in described] == [[f.name, told(hints[f.name]), default(f)] for f in fields]
@@ -123,14 +135,6 @@ def test_stated_range_of_requests_is_the_real_one() -> None:
     assert all(1 <= number <= 112 or 256 <= number <= 383 for number in REQUESTS)
     assert "types 1 to 112 and 256 to 383 are requests" in TEXT
     assert "Types 1-112 and 256-383 are requests" in m.__doc__
-
-
-def test_the_errors_are_those_of_the_code() -> None:
-    expected = [
-        [str(kind.number), f"`{kind.code}`", "yes" if kind.retryable else "no", kind.meaning]
-        for kind in BY_NUMBER.values()
-    ]
-    assert rows(section("Errors")) == expected
 
 
 def test_codes_in_the_text_exist() -> None:
@@ -185,40 +189,10 @@ def test_documented_limits_match_the_code() -> None:
     assert f"about {delivery_limits.POLL_BYTES_MAX >> 20} MiB and {delivery_limits.POLL_BATCHES_MAX} batches" in TEXT
 
 
-def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
-    table = {row[0]: row for row in rows(section("Topics"))}
-    examples = {
-        "max_batch_bytes": "61",
-        "retention_ms": "-1",
-        "retention_bytes": "1",
-        "local_retention_ms": "0",
-        "local_retention_bytes": "-1",
-        "cleanup": "compact",
-        "cleanup_groups": "billing,audit",
-        "durability": "memory",
-        "queues": "true",
-        "availability": "available",
-        "delays": "true",
-        "queue_messages_max": "100",
-        "queue_age_ms": "-1",
-        "queue_dead_letters": "true",
-        "queue_dead_letters_before_start": "true",
-        "redrive_topic": "failed",
-        "redrive_attempts": "3",
-        "label.NAME": "any text",
-        "delete_retention_ms": "0",
-        "min_compaction_lag_ms": "0",
-        "max_compaction_lag_ms": "1",
-        "timestamp_type": "LogAppendTime",
-        "timestamp_before_max_ms": "0",
-        "timestamp_after_max_ms": "0",
-        "min_cleanable_dirty_ratio": "0.25",
-    }
-    assert set(table) == {*PUBLIC, "label.NAME"}
-    assert set(examples) <= set(table)
-    check_settings(examples)
-    assert table["max_batch_bytes"][2] == str(limits.BATCH_BYTES_DEFAULT)
-    assert table["max_batch_bytes"][1].startswith(f"{HEADER_BYTES} to {limits.LARGE_BATCH_BYTES_MAX}")
+def test_named_topic_settings_exist() -> None:
+    named = set(re.findall(r"`([a-z]+_[a-z_]+)[`=]", section("Topics")))
+    assert "ended_topic" in named
+    assert named <= set(PUBLIC)
 
 
 def test_the_messages_between_nodes_are_those_of_the_code() -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
 import json
+import pkgutil
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
 from corgi.gateway.api.routes import SUBJECTS
 from corgi.gateway.app import api_schema
-from tools.manual.markdown import definitions, names, table
+from tools.manual.markdown import anchor, definitions, names, table
 
 JSON = "application/json"
 PAGE = "Page_"  # the prefix of the schemas of a generic type, which is described once
@@ -19,7 +21,8 @@ COMMON_USES_MIN = 3
 Row = tuple[str, str, str, str]
 
 
-def http() -> str:
+def http(sdk_types: dict[str, str]) -> str:
+    """Return the reference. ``sdk_types`` has the import paths of the types that the SDK reference describes."""
     document = api_schema()
     operations = [(path, method, one) for path, item in document["paths"].items() for method, one in item.items()]
     counts = Counter(row for _, _, operation in operations for row in _parameters(operation))
@@ -37,8 +40,18 @@ def http() -> str:
     types = {name: schema for name, schema in schemas.items() if not name.startswith(PAGE)}
     types["Page"] = page | {"properties": page["properties"] | {"items": page["properties"]["items"] | {"items": {}}}}
     for name, schema in sorted(types.items()):
-        parts += [f"### {name}", schema.get("description", ""), *_fields(schema)]
+        parts.append(f"### {name}")
+        if name in sdk_types and _is_schema_of(schema, sdk_types[name]):
+            parts.append(f"The SDK's [`{name}`](sdk.md#{anchor(name)}), with {names(schema['properties'])}.")
+        else:
+            parts += [schema.get("description", ""), *_fields(schema)]
     return "\n\n".join(filter(None, parts))
+
+
+def _is_schema_of(schema: dict[str, Any], path: str) -> bool:
+    """Return whether a schema describes this class, and not another one with its name."""
+    summary = (inspect.getdoc(pkgutil.resolve_name(path)) or "").partition("\n")[0]
+    return bool(summary) and schema.get("description", "").startswith(summary)
 
 
 def _fields(schema: dict[str, Any]) -> Iterator[str]:

@@ -29,7 +29,6 @@ from corgi.server.metric_catalog import SECTIONS
 from tools.manual.http_reference import http
 from tools.manual.markdown import definitions, escape, names, table
 from tools.manual.sdk_reference import describe
-from tools.sdk_settings import description_of
 
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
 INTEGRATIONS = (
@@ -101,7 +100,7 @@ def _family(app: App, name: str) -> Iterator[str]:
         yield from _description(command, words, shared)
         if command is app and shared:
             yield "Several of these commands take:"
-            yield definitions(ARGUMENT_COLUMNS, sorted(shared.values()))
+            yield definitions(ARGUMENT_COLUMNS, [row for row in counts if row in shared.values()])
 
 
 def _commands(app: App, words: list[str]) -> Iterator[tuple[App, list[str]]]:
@@ -119,7 +118,8 @@ def _description(app: App, words: list[str], shared: dict[str, Row]) -> Iterator
     details = re.split(r"^(?:Parameters\n-+|Args:)$", details, flags=re.MULTILINE)[0].strip()
     usage = [_usage(one) for one in _arguments(app) if one.is_positional_only() or one.required]
     yield escape(summary)
-    yield f"```text\n{' '.join([*words, *usage])} [OPTIONS]\n\n{details}".rstrip() + "\n```"
+    if text := "\n\n".join(filter(None, [" ".join([*words, *usage]) if usage else "", details])):
+        yield f"```text\n{text}\n```"
     keys = [one for one in _arguments(app) if _is_configuration_key(one)]
     rows = [row for row in _rows(app) if row not in map(_option_row, keys)]
     yield definitions(ARGUMENT_COLUMNS, [row for row in rows if row not in shared.values()])
@@ -212,13 +212,12 @@ def _sentence(text: str) -> str:
 
 
 def topic_settings() -> str:
-    """Return the table of the topic settings that users can set."""
-    rows = []
-    for key, row in PUBLIC.items():
-        default = f"`{row.default_text}`" if row.default_text else ""
-        description = description_of(row).replace("``", "`")
-        rows.append((f"`{key}`", default, row.values.describe(), str(row.level), description))
-    return table(("Setting", "Default", "Value", "Feature level", "Description"), rows)
+    """Return the defaults and values of the topic settings that users can set. The guide has their meanings."""
+    rows = [
+        (f"`{key}`", f"`{row.default_text}`" if row.default_text else "", row.values.describe())
+        for key, row in PUBLIC.items()
+    ]
+    return table(("Setting", "Default", "Value"), rows)
 
 
 def kafka_topic_keys() -> str:
@@ -246,5 +245,5 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "limits": limits,
     "topic_settings": topic_settings,
     "kafka_topic_keys": kafka_topic_keys,
-    "http": http,
+    "http": lambda: http(sdk_sections()["Types"]),
 }

@@ -18,6 +18,7 @@ HIDDEN_PARAMETERS = ("self", "cls")
 PARAMETERS = ("Parameter", "Description")
 SIGNATURE_WIDTH = 100
 CONSTRUCTED = ("Codec", "Database")  # with errors, the classes whose constructors applications call
+DESCRIBED_ELSEWHERE = {"TopicSettings": "[Topics](../guides/topics.md#settings) describes each of them."}
 COMMON_PARAMETERS = {  # described once, at the top of the page
     "topic": "The topic.",
     "group": "The consumer group.",
@@ -85,6 +86,9 @@ def _owners(sections: dict[str, dict[str, str]], sources: Sources) -> dict[str, 
 
 def _entry(name: str, target: griffe.Object, sources: Sources, owners: dict[str, str]) -> Iterator[str]:
     yield f"### {name}"
+    if name in DESCRIBED_ELSEWHERE:
+        yield from (*_docstring(target), DESCRIBED_ELSEWHERE[name])
+        return
     if isinstance(target, griffe.Class):
         yield from _class(name, target, sources, owners)
         return
@@ -109,12 +113,19 @@ def _class(name: str, kind: griffe.Class, sources: Sources, owners: dict[str, st
             yield f"As in [{owner}](#{anchor(owner)}): {inherited}."
     own = [member for member in public if owners[member.path] == name]
     rows = [_attribute_row(member, kind) for member in own if isinstance(member, griffe.Attribute)]
-    yield definitions(("Attribute", "Type", "Default", "Description"), rows)
+    yield definitions(("Attribute", "Type", "Default", "Description"), [row for row in rows if row[-1]])
+    if bare := [_bare_attribute(*row[:-1]) for row in rows if not row[-1]]:
+        yield f"{'Attributes' if len(bare) == len(rows) else 'Further attributes'}: {', '.join(bare)}."
     for member in own:
         if isinstance(member, griffe.Function):
             yield f"#### {name}.{member.name}"
             yield _code(_definition(member, member.name))
             yield from _docstring(member)
+
+
+def _bare_attribute(name: str, annotation: str, default: str) -> str:
+    details = ", ".join(filter(None, [annotation, default and f"default {default}"]))
+    return f"{name} ({details})" if details else name
 
 
 def _is_created_by_users(kind: griffe.Class) -> bool:
@@ -208,7 +219,7 @@ def _docstring(target: griffe.Object) -> Iterator[str]:
                 yield definitions(PARAMETERS, rows)
             case "returns" | "yields" | "raises":
                 for item in section.value:
-                    yield f"**{section.kind.value.title()}:** " + _cell(_with_prefix(item))
+                    yield f"**{section.kind.value.title()}:** " + _cell(_with_prefix(item)).removeprefix("CorgiError: ")
             case "attributes":
                 pass  # they are in the class's table
             case other:
