@@ -16,9 +16,6 @@ class IdleLinks:
 
     has_arrived = is_answered
 
-    def watch_output(self, peer):
-        return lambda: False
-
     def window(self, node):
         self.windows = self.windows or {}
         return self.windows.setdefault(node, Window(10_000, 1_000, 0.5))

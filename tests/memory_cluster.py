@@ -133,9 +133,6 @@ class Link:
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
         self.cluster.post(self.me, peer, message, bytes(payload))
 
-    def watch_output(self, peer: NodeId) -> Any:
-        return lambda: False
-
     def is_reading(self, peer: NodeId) -> bool:
         return True
 

@@ -102,9 +102,6 @@ class Nowhere:
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None: ...
 
-    def watch_output(self, peer: NodeId) -> Any:
-        return lambda: False
-
     def is_reading(self, peer: NodeId) -> bool:
         return True
 

@@ -1,4 +1,4 @@
-"""The backup command of the previous release, against a cluster at the newest feature level."""
+"""The backup command of the oldest supported release, against a cluster at the newest feature level."""
 
 import asyncio
 import os
@@ -23,18 +23,8 @@ async def backup(*arguments, **variables):
     assert done.returncode == 0, done.stderr
 
 
-async def test_previous_release_takes_a_backup_after_a_topic_with_results_is_deleted(tmp_path):
-    previous = source_of(RELEASES["0.7.0"][0], tmp_path)
-    async with Broker() as broker, corgi.connect(broker.servers) as mq:
-        await mq.topics.create("jobs", kind="jobs", results="1h")
-        await mq.topics.delete("jobs")
-        await backup(tmp_path / "store", "--cluster", broker.servers, PYTHONPATH=str(previous))
-    await backup("verify", tmp_path / "store")
-
-
-@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
-async def test_earlier_release_takes_a_backup_of_feature_level_9(tmp_path, release):
-    earlier = source_of(RELEASES[release][0], tmp_path)
+async def test_earlier_release_takes_a_backup_of_the_newest_level(tmp_path):
+    earlier = source_of(RELEASES["0.9.0"][0], tmp_path)
     async with Broker() as broker, corgi.connect(broker.servers) as mq:
         await mq.nodes.configure(offset_expiry_ms=86_400_000, transactional_id_expiry_ms=86_400_000)
         await mq.topics.create("jobs", kind="jobs", partitioner="crc32")

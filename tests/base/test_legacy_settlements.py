@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.legacy_settlements import decode_request, encode_request
+from corgi.base.legacy_settlements import decode_request
 from corgi.base.records import decode_batch
 from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement
@@ -93,21 +93,8 @@ def test_stored_failure_of_a_worker_named_purge_keeps_its_name():
         ),
     ],
 )
-def test_request_has_the_old_form_below_level_6(fields, old_fields):
-    assert encode_request(request(**fields), LEVEL_5, 255) == request(**old_fields)
-    assert encode_request(request(**fields), levels.SETTLEMENT_FIELDS, 255) == request(**fields)
+def test_request_in_the_old_form_is_decoded(fields, old_fields):
     assert decode_request(request(**old_fields)) == request(**fields)
-
-
-def test_escaped_name_stays_within_the_limit():
-    assert (
-        encode_request(request(worker="purge:abcdefghi", cause=Cause.CONSUMER), LEVEL_5, 15).worker == "(client) purge:"
-    )
-
-
-def test_node_of_0_4_0_gets_no_traceback():
-    rejection = request(dead=((1, "no"),), tracebacks=((1, "frames"),), cause=Cause.CONSUMER)
-    assert encode_request(rejection, levels.Level(4), 255).dead == ((1, "no"),)
 
 
 @pytest.mark.parametrize(
@@ -137,6 +124,6 @@ def test_contradictory_request_is_refused(fields):
 def test_mode_is_a_field_that_the_old_form_implies(fields, mode):
     current = request(cause=Cause.CONSUMER, mode=mode, **fields)
     current.check()
-    assert decode_request(encode_request(current, LEVEL_5, 255)) == current
+    assert decode_request(request(**fields)) == current
     with pytest.raises(CorgiError, match="invalid-argument"):
         request(cause=Cause.CONSUMER, mode=Mode.SESSION if mode else Mode.RECEIPTS, **fields).check()

@@ -576,7 +576,7 @@ async def test_limits_last_until_the_login(monkeypatch: pytest.MonkeyPatch, then
     async with asyncio.timeout(PATIENCE_S), Broker(groups=1, admin_password="secret") as broker:
         host, _, port = broker.servers.partition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
-        writer.write(encode_frame(1, m.Hello(1, 2), 1, 0) + then)
+        writer.write(encode_frame(1, m.Hello(1, m.NATIVE_VERSION), 1, 0) + then)
         await reader.readexactly(1)  # the node has received the Hello
         if not then:
             monkeypatch.setattr(net, "HELLO_S", 0.0)

@@ -9,8 +9,6 @@ import pytest
 import corgi
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.topics import chunk_pass
-from corgi.client.transport.requests import ask
-from corgi.wire.trace_messages import FindTogether
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -133,14 +131,10 @@ async def test_traces_keep_the_links_between_messages_and_results(mq, virtual_cl
     await asyncio.wait([worker])
 
     async def observe():
-        [node] = nodes(virtual_cluster)
-        request = FindTogether(node.meta.topics.by_name["out"].topic, 0, 30)
-        traces = [events(await mq.trace(topic, at=(0, offset))) for topic in ("in", "out") for offset in (0, 30, 77)]
-        return traces, (await ask(mq._shell, request))[0]
+        return [events(await mq.trace(topic, at=(0, offset))) for topic in ("in", "out") for offset in (0, 30, 77)]
 
     before = await observe()
-    assert "made" in repr(before[0])
-    assert before[1].places
+    assert "made" in repr(before)
     await merged(virtual_cluster, "in", "out")
     assert await observe() == before
 

@@ -14,12 +14,9 @@ from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
-from corgi.base import levels
 from corgi.base.auth.credentials import MECHANISMS
-from corgi.base.directory import Edit
 from corgi.cli.main import main
 from corgi.cli.mirror import SourceOptions
-from corgi.client.admin.users import _change
 from corgi.client.corgi import connect_with_memory
 from corgi.contrib.celery.settings import Cluster
 from corgi.contrib.jobs import Connection
@@ -258,19 +255,6 @@ async def test_backup_has_both_passwords(tmp_path):
         for password in ("old", "new"):
             async with connect(user="app", password=password) as mq:
                 assert (await mq.whoami()).user == "app"
-
-
-async def test_rotation_below_its_feature_level_is_refused(admin, monkeypatch):
-    monkeypatch.setattr(levels, "OLD_PASSWORDS", levels.NEWEST + 1)
-    calls = [
-        admin.users.set_password("app", "new", keep_old=True),
-        admin.users.drop_old_password("app"),
-        _change(admin._shell, Edit("drop-old-password", "app")),  # without the SDK's own check
-    ]
-    for call in calls:
-        with pytest.raises(corgi.CorgiError, match="unsupported-version"):
-            await call
-    assert not (await admin.users.describe("app")).has_old_password
 
 
 async def test_rotation_of_an_unknown_user_is_refused(admin):

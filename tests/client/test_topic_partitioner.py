@@ -6,8 +6,6 @@ import pytest
 
 import corgi
 from corgi.base.partitioners import partition_of
-from corgi.lab.sim.clients.sessions import SimSession
-from corgi.wire.messages import PARTITIONERS_VERSION
 
 PARTITIONS = 7
 KEY = b"ada"
@@ -99,21 +97,3 @@ KEYED_CALLS = {
     "commit a result": copy_as_result,
     "settle with a result": lambda mq: copy_as_result(mq, queues=True),
 }
-
-
-@pytest.mark.parametrize("call", KEYED_CALLS)
-async def test_older_protocol_version_is_refused(mq, partitioner, call, monkeypatch):
-    await mq.topics.create("t", partitions=PARTITIONS, queues=True, keyless=True, partitioner=partitioner, results="1d")
-    monkeypatch.setattr(SimSession, "protocol_version", PARTITIONERS_VERSION - 1, raising=False)
-    with pytest.raises(corgi.CorgiError, match=f"'t' has partitioner={partitioner}.*upgrade the client"):
-        await KEYED_CALLS[call](mq)
-    assert await partitions_in(mq, "t") == []
-
-
-async def test_older_worker_stores_results_and_dead_letters(mq, partitioner, monkeypatch):
-    await mq.topics.create("t", partitions=PARTITIONS, queues=True, partitioner=partitioner, results="1d")
-    good, bad = [await mq.submit("t", value, key=KEY) for value in (b"good", b"")]
-    monkeypatch.setattr(SimSession, "protocol_version", PARTITIONERS_VERSION - 1, raising=False)
-    await mq.run(lambda job: job.value or job.reject(), "t", group="workers", results=True, until_idle=True)
-    assert await good.result() == b"good"
-    assert (await bad.status()).state == "dead"

@@ -14,10 +14,8 @@ from corgi import StoredSize
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.broker.node import disk_usage
-from corgi.broker.topics.stored_sizes import StoredSizes
 from corgi.client.admin import stored_sizes
 from corgi.server import size_samples
-from corgi.wire.size_messages import DescribeSizes
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -78,17 +76,6 @@ async def test_size_is_unknown_while_a_partition_has_no_majority(virtual_cluster
     began = virtual_cluster.now
     assert await mq.topics.sizes(wide) == {"wide": StoredSize("wide", None, None)}
     assert virtual_cluster.now - began < 5
-
-
-@pytest.mark.virtual_cluster(nodes=1, groups=1)
-async def test_size_is_unknown_on_an_older_node(virtual_cluster, monkeypatch):
-    def refuse(_self: StoredSizes, _message: DescribeSizes) -> None:
-        raise CorgiError("unsupported-version")
-
-    monkeypatch.setattr(StoredSizes, "_require_replica", refuse)
-    mq = await corgi.connect(virtual_cluster.servers)
-    await mq.topics.create("log")
-    assert await mq.topics.sizes() == {"log": StoredSize("log", None, None)}
 
 
 @pytest.mark.virtual_cluster(nodes=3, groups=2, object_bytes=OBJECT_BYTES)

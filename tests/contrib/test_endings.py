@@ -11,13 +11,12 @@ from unittest.mock import Mock
 import pytest
 
 import corgi
-from corgi.base import end_notices, levels
+from corgi.base import end_notices
 from corgi.base.limits import REMEMBERED_MS
 from corgi.base.part_names import default_ended_topic as ended_topic
 from corgi.broker.service import end_notices as notice_writer
 from corgi.client.admin import jobs as job_api
 from corgi.client.admin.job_search import EVER
-from corgi.client.admin.topics import Topics
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.contrib.jobs import GROUP, endings, ensure_queue, ensure_task_queue, lifecycle
 from corgi.contrib.jobs.options import WorkerOptions
@@ -229,20 +228,6 @@ async def test_new_queue_has_notices_before_its_first_worker(virtual_cluster) ->
         assert [notice.header("id") async for notice in mq.replay(ended_topic(topic))] == [b"t1"]
 
 
-async def test_queue_is_created_without_notices_below_their_level(virtual_cluster, monkeypatch) -> None:
-    create = Topics.create
-
-    async def refuse_the_setting(topics, name, **options):
-        if "ended_topic" in options:
-            raise levels.not_active("ended_topic", levels.END_NOTICES)
-        return await create(topics, name, **options)
-
-    monkeypatch.setattr(Topics, "create", refuse_the_setting)
-    async with corgi.connect(virtual_cluster.servers) as mq:
-        await ensure_task_queue(mq, QUEUE)
-        assert [topic.name for topic in await mq.topics.list()] == [QUEUE]
-
-
 async def test_retry_is_found_although_it_follows_the_search(virtual_cluster, monkeypatch) -> None:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await ensure_queue(mq, QUEUE, partitions=1)
@@ -268,12 +253,6 @@ async def test_worker_requests_notices_without_altering_the_queue(virtual_cluste
         await asyncio.sleep(5)
         assert application.ended == [("t1", "cancelled")]
         assert "ended_topic" not in (await mq.topics.describe(QUEUE)).config
-
-
-async def test_worker_alters_the_queue_below_the_level_of_labels(virtual_cluster, monkeypatch) -> None:
-    monkeypatch.setattr(levels, "NOTICE_LABELS", levels.NEWEST + 1)
-    async with serving(virtual_cluster) as application:
-        assert (await application.mq.topics.describe(QUEUE)).config["ended_topic"] == ended_topic(QUEUE)
 
 
 async def test_topic_without_the_label_gets_no_notices(virtual_cluster) -> None:

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 import pytest
 
 import corgi
-from corgi.base import levels
 from corgi.broker.trace.search import Scan
 from corgi.contrib.stored_outbox import runs
 from corgi.contrib.stored_outbox.rows import job_columns_for
@@ -216,14 +215,3 @@ async def test_topic_without_results_holds_the_row(virtual_cluster, table):
     [error] = (await table.status()).errors.values()
     assert "without results" in error
     assert await state_of(mq, job_id) == "unknown"
-
-
-async def test_row_waits_for_the_feature_level(virtual_cluster, table, monkeypatch):
-    monkeypatch.setattr(levels, "OUTBOX_JOBS", levels.NEWEST + 1)
-    mq = await connected(virtual_cluster, partitions=1)
-    job_id = table.submit("a")
-    await table.flush()
-    [error] = (await table.status()).errors.values()
-    assert "corgi cluster level --raise" in error
-    assert await state_of(mq, job_id) == "unknown"
-    assert await mq.topics.offsets(TOPIC) == {0: 0}

@@ -24,7 +24,6 @@ from corgi.testing.embedded import Broker
 from databases.django_databases import database_settings
 from databases.outbox_kinds import KINDS, Order, Shop
 from databases.sql_servers import case
-from server.release_sources import RELEASES, source_of
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -81,27 +80,6 @@ def test_jobs_of_an_outage_get_their_results(shop, down, servers):
     shop.mq.run(lambda message: message.value, topic, group="workers", results=True, until_idle=True)
     assert [shop.mq.job(job_id).result(PATIENCE_S) for job_id in ids] == [b"apple", b"pear"]
     assert shop.mq.job(rolled_back).status().state == "unknown"
-
-
-@pytest.mark.integration("git-history")
-def test_relay_of_0_8_leaves_jobs_to_a_newer_one(shop, servers, tmp_path):
-    engine, topic = shop.engine(), f"{shop.topic}-jobs"
-    shop.mq.topics.create(topic, kind="jobs", results="1h")
-    with StoredOutbox(engine, TABLE, producer=shop.topic, relay=False) as outbox, engine.begin() as connection:
-        job_id = outbox.submit(connection, topic, "job")
-        outbox.publish(connection, topic, "message")
-    source = source_of(RELEASES["0.8.0"][0], tmp_path)
-    environment = os.environ | {"CORGI_CLUSTER": servers, "DATABASE_URL": str(shop.url), "PYTHONPATH": str(source)}
-    command = [sys.executable, "-m", "corgi.contrib.sqlalchemy", "--producer", shop.topic, "relay"]
-    with subprocess.Popen(command, env=environment) as process:
-        try:
-            eventually_sync(lambda: outbox.status().unsent < 2)
-        finally:
-            process.terminate()
-    assert [message.value for message in shop.mq.replay(topic)] == [b"message"]
-    with StoredOutbox(engine, TABLE, producer=shop.topic, servers=servers):
-        eventually_sync(lambda: not outbox.status().unsent)
-    assert shop.mq.job(job_id).status().state == "ready"
 
 
 def test_order_during_an_outage_is_sent_by_a_relay_process(shop, down, servers):

@@ -42,7 +42,9 @@ def streams() -> list[bytes]:
     scram = [u.Login(u.SCRAM, b"n,,n=admin,r=abc"), u.Login(u.SCRAM, b"c=biws,r=abc,p=" + b"A" * 43 + b"=")]
     talks = [scram, [u.Login(u.TOKEN, b"corgi_abc")], [u.Login(u.CERTIFICATE), m.Ping(), m.Metadata()]]
     return [
-        b"".join([encode_frame(one.TYPE, one, at, 0) for at, one in enumerate([m.Hello(1, 2), *talk], 1)])
+        b"".join(
+            [encode_frame(one.TYPE, one, at, 0) for at, one in enumerate([m.Hello(1, m.NATIVE_VERSION), *talk], 1)]
+        )
         for talk in talks
     ]
 

@@ -80,11 +80,11 @@ async def test_app_page_queries_only_the_functions_that_it_shows(site: Site, mon
         await site.mq.topics.create(topic, kind="tasks", partitions=1)
     asked = set()
 
-    async def workers_of_an_old_node(_: Queues, topic: str, **__: object) -> None:
+    async def denied_workers(_: Queues, topic: str, **__: object) -> None:
         asked.add(topic)
-        raise corgi.CorgiError("unsupported-version")
+        raise corgi.CorgiError("permission-denied")
 
-    monkeypatch.setattr(Queues, "workers", workers_of_an_old_node)
+    monkeypatch.setattr(Queues, "workers", denied_workers)
     monkeypatch.setattr(visit, "ROWS", 2)
     first = await page_with(site.http, "/queues/app?name=shop", "1\N{EN DASH}2 of 3")
     assert asked == {"shop.a", "shop.b"}

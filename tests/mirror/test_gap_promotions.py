@@ -17,8 +17,8 @@ from gap_support import (
 from standby_support import job_state_of, same, stall
 
 from corgi import CorgiError
-from corgi.base import levels
-from corgi.mirror import jobs, promotion
+from corgi.mirror import promotion
+from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.final_messages import FinalMessages
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
@@ -108,7 +108,7 @@ async def test_gap_that_appears_just_before_the_freeze_is_refused(world, monkeyp
 async def test_unknown_gaps_of_an_earlier_mirror_are_refused(world, monkeypatch):
     await remind(world, b"first")
     with monkeypatch.context() as patch:
-        patch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
+        patch.setattr(CorgiSource, "deletes_settled", lambda *_: False)  # it records no gaps
         await copy(world)
     assert await gap_end(world) == -1
     await fire_and_finish(world)

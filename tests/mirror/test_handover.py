@@ -15,10 +15,9 @@ from mirror_fixture import MirrorFixture, false_on_error, rows, two_clusters
 
 import corgi
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.cli import mirror as commands
 from corgi.client.admin.mirrors import frozen_topics
-from corgi.mirror import corgi_source, freezing, promotion
+from corgi.mirror import freezing, promotion
 from corgi.mirror.comparison import compare_topics
 from corgi.mirror.kafka.connection import Login
 from corgi.mirror.opening import open_source
@@ -187,23 +186,6 @@ async def test_source_hands_over_to_only_one_cluster(world):
     with pytest.raises(CorgiError, match="has handed jobs over to another cluster"):
         await world.promote()
     assert await frozen(world.source) == ["jobs"]
-
-
-async def test_lower_level_falls_back_to_the_check_for_quiet(world, monkeypatch):
-    async def has_level(_feed, level):
-        return level < levels.HANDOVERS
-
-    monkeypatch.setattr(corgi_source.JobFeed, "has_level", has_level)
-    await world.copy("jobs")
-    waits = promotion.Waits(partial(world.source.publish, "jobs", b"late"), 0)
-    with pytest.raises(CorgiError, match="jobs still grows"):
-        await promotion.promote_topics(
-            Target(world.target._shell), Selection(), partial(open_source, login=Login()), waits
-        )
-    await world.copy("jobs")
-    done = await world.promote()
-    assert (done.frozen, await frozen(world.source)) == ([], [])
-    assert "feature level 6 is required for freezing" in done.warnings[0]
 
 
 async def test_kafka_source_is_only_checked_for_quiet():

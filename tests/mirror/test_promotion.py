@@ -7,13 +7,13 @@ import time
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from mirror_fixture import FAST, Copying, MirrorFixture, committed, false_on_error, rows, two_clusters
 from random_history import DAY_MS, compare_after_promotion, finish_retention, seeds
 
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.base.mirrors import MirrorEntry
 from corgi.mirror import cuts, groups, results, unread
 from corgi.mirror.copier import Copier
@@ -204,7 +204,7 @@ async def test_forced_promotion_completes_a_transaction(world: MirrorFixture, mo
 
 
 async def test_deleted_groups_and_topics_are_reported(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(groups, "HANDOVERS", levels.NEWEST + 1)  # a target that cannot delete offsets
+    monkeypatch.setattr(groups, "_deleted", AsyncMock(return_value={}))  # the final pass misses the deletion
     await world.source.topics.create("u")
     for group in ("deleted", "kept"):
         await world.commit(group, 0)

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from standby_support import NEVER, job_state_of, machine_of, refuse_items, same, stall, take
 
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.base.job_state import CopiedSchedule, CopiedTimer
 from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.mirror import jobs
@@ -186,20 +185,6 @@ async def test_schedule_that_moves_to_another_partition_has_a_stand_in(world, mo
         assert (await world.target.timers.list("wide")).total == 1
 
 
-async def test_named_timer_fires_once_below_the_level_that_can_rewind(world, monkeypatch):
-    await remind(world, b"first")
-    await copy(world)
-    await fire_and_finish(world)
-    await remind(world, b"second")
-    monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
-    stall(monkeypatch, "next")
-    async with world.mirror(stall_s=0.05):
-        await pass_cycles(world)
-    await world.source_broker.stop()
-    await world.promote(force=True)
-    assert await delayed_values(world) == [b"first"]
-
-
 def always_find_gaps(monkeypatch):
     """Make every cut find that jobs were deleted, provided that the topic has had one."""
     wait = CutMessages.wait
@@ -253,20 +238,6 @@ async def test_schedule_is_replaced_at_the_limit_after_a_restart(world, monkeypa
     await world.source.schedules.delete("old", "jobs")
     await world.source.schedules.put("new", "jobs", b"", cron=NEVER)
     await copy(world)
-
-
-async def test_gaps_alone_hold_nothing_back_below_the_level_that_can_rewind(world, monkeypatch):
-    await world.source.publish("jobs", b"job")
-    await world.source.schedules.put("tick", "jobs", b"", cron=NEVER)
-    await world.source.publish("next", b"job")
-    await copy(world)
-    monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
-    always_find_gaps(monkeypatch)
-    await world.source.schedules.put("tick", "jobs", b"", cron=YEARLY)
-    await take(world.source, 1, topic="next")
-    async with world.mirror(stall_s=0.05):
-        await eventually(lambda: job_state_of(world.target_broker, "next") == job_state_of(world.source_broker, "next"))
-        assert schedules(world) == {"tick": YEARLY}
 
 
 async def test_follow_up_in_the_gap_is_not_taken_for_a_duplicate(world, monkeypatch):
@@ -387,23 +358,6 @@ async def test_timers_and_their_stand_ins_may_exceed_the_limit(world, monkeypatc
     await remind(world, b"second")
     await world.promote(catch_up_s=PATIENCE_S)
     assert await delayed_values(world) == [b"second"]
-
-
-async def test_denied_topic_holds_back_no_successor_below_the_level_that_can_rewind(world, monkeypatch):
-    async def deny_next(copier, _topics):
-        copier._denied = {"next": "permission-denied"}
-
-    monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
-    await remind(world, b"first")
-    await copy(world)
-    await fire_and_finish(world)
-    await remind(world, b"second")
-    await world.source.schedules.put("new", "jobs", b"", cron=NEVER)
-    await world.commit("g", 0, "jobs")
-    monkeypatch.setattr(jobs.JobCopier, "_check_access", deny_next)
-    async with world.mirror(stall_s=0.05):
-        await eventually(lambda: schedules(world))
-        await world.has_offsets("g", {0: 0})
 
 
 @pytest.mark.parametrize("trouble", ["old partition", "new partition", "stand-in"])

@@ -11,10 +11,10 @@ from standby_support import NEVER, job_state_of, machine_of, same, take
 
 import corgi
 from corgi import CorgiError
-from corgi.base import job_state, levels, mirrors, topic_settings
+from corgi.base import job_state, mirrors
 from corgi.broker.messages import job_reads
 from corgi.core.state.settlement_records import SettledKey
-from corgi.mirror import job_access, jobs
+from corgi.mirror import jobs
 from corgi.mirror.copier import Copier
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.job_feed import JobFeed
@@ -375,20 +375,6 @@ async def delete_group(mq, name):
 
 
 @pytest.mark.usefixtures("events")
-async def test_job_state_waits_for_the_level_that_protects_own_groups(world, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(jobs.JobCopier, "run", lambda *_: asyncio.sleep(0))
-        async with world.mirror(groups="other"):
-            await eventually(partial(false_on_error, partial(rows, world.target, "events")))
-            await settle(world.target, "analytics")
-    monkeypatch.setattr(job_access, "STANDBY_OWN_GROUPS", levels.NEWEST + 1)
-    async with world.mirror():
-        await world.heard("the consumer group analytics has progress of its own")
-    assert (await world.state("events")).jobs_lag_s is None
-    assert (await world.promote(force=True)).topics == ["events", "jobs"]
-
-
-@pytest.mark.usefixtures("events")
 async def test_unselected_group_of_the_primary_runs_only_if_it_is_excluded(world):
     await settle(world.source, "workers")
     async with world.mirror(groups="other"):
@@ -484,34 +470,6 @@ async def test_postponed_job_stays_postponed(world):
     assert (await world.promote()).problems == []
     [job] = (await world.target.jobs.list("jobs", group="workers", state="retrying")).items
     assert (job.attempts, job.postponed) == (1, True)
-
-
-@pytest.mark.parametrize("promoted", [False, True])
-async def test_setting_waits_for_the_level_of_the_standby(world, monkeypatch, promoted):
-    await world.source.topics.alter("jobs", ended_topic="ended")
-    await world.source.publish("jobs", b"job")
-    row = topic_settings.TABLE["ended_topic"]
-    monkeypatch.setitem(topic_settings.TABLE, "ended_topic", row._replace(level=levels.NEWEST + 1))
-
-    async def has_setting():
-        return "ended_topic" in (await Target(world.target._shell).topics())["jobs"].config
-
-    async with world.mirror():
-        await world.caught_up("jobs")
-        await world.heard(f"ended_topic=ended: it needs feature level {levels.NEWEST + 1} in this cluster")
-        assert not await has_setting()
-        if not promoted:
-            topic_settings.TABLE["ended_topic"] = row
-            await eventually(has_setting)
-    result = await world.promote()
-    assert result.problems == []
-    assert any("ended_topic" in warning for warning in result.warnings) == promoted
-
-
-async def test_level_is_read_again_if_it_was_too_low(world):
-    feed = JobFeed(world.source._shell, 0)
-    world.source._shell.core.routing.level = 4
-    assert await feed.check_level("reading it") is None
 
 
 @pytest.mark.parametrize("settings", [{}, {"timestamp_type": "LogAppendTime"}])

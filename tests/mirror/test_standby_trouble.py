@@ -10,13 +10,12 @@ from mirror_fixture import committed, false_on_error, rows, two_clusters
 from standby_support import NEVER, job_state_of, refuse_items, same, stall, take
 
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.base.ids import Offset
 from corgi.base.job_state import CopiedSchedule, CopiedTimer
 from corgi.base.mirrors import MirrorEntry
 from corgi.client.admin import mirrors as status
 from corgi.client.transport.requests import ask_for
-from corgi.mirror import groups, jobs, runner
+from corgi.mirror import jobs
 from corgi.mirror.kafka.source import KafkaSource
 from corgi.mirror.runner import Mirror
 from corgi.mirror.source import NO_LEADER, Leader
@@ -372,29 +371,6 @@ async def test_timers_and_schedules_of_other_topics_are_followed(world, monkeypa
         await timer.cancel()
         await world.source.schedules.put("tick", "jobs", b"", cron=NEVER)
         await make_progress(world)
-
-
-@pytest.mark.parametrize("trouble", ["stalled", "refuses timers"])
-async def test_progress_waits_below_the_level_that_can_take_it_back(world, monkeypatch, trouble):
-    async def has_pause():
-        return (await world.target.queues.stats("jobs", group="workers")).paused
-
-    for module in (jobs, groups, runner):
-        monkeypatch.setattr(module, "EARLY_PROGRESS", levels.NEWEST + 1)
-    async with world.mirror(stall_s=STALL_S):
-        await has_caught_up(world)
-        before = job_state_of(world.target_broker)[1]["workers"][0]
-        with monkeypatch.context() as patch:
-            await cause(trouble, world, patch)
-            await take(world.source, 1)
-            await world.commit("g", 2, "events")
-            await world.source.queues.pause("jobs", group="workers")
-            await eventually(has_pause)
-            await world.heard("offsets cannot be copied: next/0 is not copied completely")
-            assert job_state_of(world.target_broker)[1]["workers"][0] == before
-            assert await committed(world.target, "g") == {0: 1}
-        await same(world)
-        await world.has_offsets("g", {0: 2})
 
 
 @pytest.mark.parametrize("trouble", ["stalled", "no leader", "not created"])

@@ -123,14 +123,6 @@ async def test_old_password_is_copied_and_dropped(both):
     assert await accepted() == ["second"]
 
 
-async def test_older_standby_gets_only_the_current_password(both, monkeypatch):
-    monkeypatch.setattr(UserDirectory, "keeps_old_passwords", False)
-    await both.east.users.add("shop", password="first")
-    await both.east.users.set_password("shop", "second", keep_old=True)
-    await both.copy()
-    assert [await both.accepts(user="shop", password=one) for one in ("first", "second")] == [False, True]
-
-
 async def test_tokens_of_the_standby_last_until_the_source_ends_the_sessions(both):
     await both.east.users.add("shop", password="first")
     east_token = await both.east.tokens.create("shop")

@@ -149,7 +149,7 @@ async def test_kernel_queues_little_of_a_clients_first_output(port: Port) -> Non
         (b"\x00" * 100, "malformed-frame"),
         (encode_frame(14, m.Ping(), 1, 0), "malformed-frame"),
         (encode_frame(1, m.Hello(7, 9), 1, 0), "unsupported-version"),
-        (encode_frame(1, m.Hello(1, 1, "", "00" * 16), 1, 0), "wrong-cluster"),
+        (encode_frame(1, m.Hello(1, m.NATIVE_VERSION, "", "00" * 16), 1, 0), "wrong-cluster"),
         (FRAME.pack(14, 0, 2, 1, 0, 0) + b"\xc1\xc1", "malformed-frame"),
     ],
     ids=["http", "zeros", "no-hello", "version", "cluster", "header"],

@@ -14,9 +14,9 @@ from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
-from corgi.core.paxos.catalog import PEER_VERSION
+from corgi.core.paxos.catalog import PEER_VERSION, PEER_VERSION_MIN
 from corgi.core.paxos.messages import Accept, Commit, PeerMessage
-from corgi.core.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello, before_level_8
+from corgi.core.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello
 from corgi.server.runtime import peer_dialer
 from corgi.server.runtime import peers as peers_module
 from corgi.server.runtime.handshake import BEAT, DATA, check_hello, make_hello
@@ -114,10 +114,7 @@ async def test_both_ends_of_a_link_count_the_same_bytes() -> None:
         sender, receiver = machines[1].peers, machines[2].peers
         for slot in range(8):
             sender.send(NodeId(2), accept(slot), bytes(2 * MIB))
-        is_queued = sender.watch_output(NodeId(2))
-        assert is_queued()
         await eventually(lambda: len(machines[2].events.messages) == 8)
-        assert not is_queued()
         assert receiver.bytes_received(NodeId(1)) == sender.bytes_queued(NodeId(2)) > 16 * MIB
         machines[2].kill()
         await eventually(lambda: not sender.statistics()[0].data)
@@ -300,10 +297,10 @@ def test_invalid_hellos_are_refused(changes: dict[str, object], code: str) -> No
 
 
 async def test_a_node_of_an_older_release_is_spoken_to_in_its_version() -> None:
-    assert check_hello(options(1), hello(version_max=1)) == 1
+    assert check_hello(options(1), hello(version_max=PEER_VERSION_MIN)) == PEER_VERSION_MIN
     async with cluster(options(3, (2, 3))) as machines:
-        probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(version_max=1), 0, 0))
-        await eventually(lambda: machines[3].events.versions == {2: 1})
+        probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(version_max=PEER_VERSION_MIN), 0, 0))
+        await eventually(lambda: machines[3].events.versions == {2: PEER_VERSION_MIN})
         probe.writer.close()
 
 
@@ -400,7 +397,7 @@ async def test_beats_do_not_wait_behind_data_that_is_not_read() -> None:
             machines[3].peers.send(NodeId(2), accept(1), b"v" * (4 * MIB))
         machines[3].peers.beat(NodeId(2), BEATS)
         async with asyncio.timeout(PATIENCE_S):
-            said = await beat.reader.readuntil(encode_frame(Heartbeat.TYPE, before_level_8(BEATS), 0, 0))
+            said = await beat.reader.readuntil(encode_frame(Heartbeat.TYPE, BEATS, 0, 0))
         assert said
         await data.close()
         await beat.close()
@@ -456,7 +453,7 @@ async def test_member_without_an_address_is_reported() -> None:
 
 async def test_moved_node_is_dialled_where_its_knock_came_from(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers_module, "WATCH_S", 0.05)
-    one, two = (Machine(options(node, (1, 2), level=levels.REPLICA_SETS)) for node in (1, 2))
+    one, two = (Machine(options(node, (1, 2))) for node in (1, 2))
     stale = "127.0.0.2"  # nothing listens there
     addresses = {NodeId(1): (HOST, await one.listen()), NodeId(2): (stale, await two.listen())}
     try:

@@ -1,5 +1,7 @@
 """The source of earlier releases, from the repository's history."""
 
+import asyncio
+import os
 import subprocess
 import sys
 import zipfile
@@ -18,6 +20,8 @@ RELEASES = {
     "0.9.0": ("0319af0f", 9),
     "0.10.0": ("aefac14d", 10),
 }
+SUPPORTED = [name for name, (_, level) in RELEASES.items() if level >= 9]  # their programs work with this release
+OUTDATED = [name for name in RELEASES if name not in SUPPORTED]
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -26,6 +30,15 @@ def source_of(commit: str, folder: Path) -> Path:
     packed = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
     return folder / "src"
+
+
+async def run_program(source: Path, *arguments: str, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
+    """Run Python with the release in ``source``."""
+    environment = os.environ | {"PYTHONPATH": str(source)}
+    command = [sys.executable, *arguments]
+    return await asyncio.to_thread(
+        subprocess.run, command, env=environment, capture_output=True, text=True, timeout=timeout_s
+    )
 
 
 def wheel_of(commit: str, folder: Path) -> Path:

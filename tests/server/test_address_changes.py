@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
@@ -61,13 +60,6 @@ def kafka_metadata(address: str) -> bytes:
     with socket.create_connection((host, int(port)), timeout=PATIENCE_S) as sock, sock.makefile("rb") as stream:
         sock.sendall(bytes.fromhex("0000000e 0003 0001 00000001 ffff 00000000"))
         return stream.read(int.from_bytes(stream.read(4)))
-
-
-def test_addresses_are_reported_to_peers_only_from_level_3() -> None:
-    one = NodeId(1)
-    options = NodeOptions(one, b"c" * 16, b"i" * 16, 1, (one,), 1, addresses={one: ("a", 1)})
-    assert make_hello(options, DATA, levels.REPLICA_SETS).advertised is None
-    assert make_hello(options, DATA, levels.ADVERTISED_ADDRESSES).advertised == ("a", 1)
 
 
 @pytest.mark.parametrize(("moves", "stays"), [(1, 2), (2, 1)])

@@ -1,4 +1,4 @@
-"""Real nodes that get more Paxos groups: clients of all releases, backups, recovery, and growth under load."""
+"""Real nodes that get more Paxos groups: clients of earlier releases, backups, recovery, and growth under load."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from feature_checks import (
     transactions,
 )
 from founding_support import FixedCommandCluster
-from release_sources import RELEASES, source_of
+from release_sources import RELEASES, SUPPORTED, source_of
 
 import corgi
 from backup.backup_support import RestoredCluster, succeeds
@@ -98,7 +98,7 @@ async def schedules(mq: corgi.Corgi) -> None:
 
 
 @pytest.mark.integration("git-history")
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", SUPPORTED)
 async def test_released_client_uses_added_groups(tmp_path: Path, release: str) -> None:
     program, source = Path(__file__).with_name("growth_client.py"), source_of(RELEASES[release][0], tmp_path)
     async with FixedCommandCluster(tmp_path / "cluster") as cluster, corgi.connect(cluster.native) as mq:

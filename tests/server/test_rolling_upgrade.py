@@ -1,4 +1,4 @@
-"""A cluster of each earlier release is upgraded node by node while clients publish and consume."""
+"""Clusters of earlier releases are upgraded: node by node under load from 0.9.0 on, and in two other ways before."""
 
 from __future__ import annotations
 
@@ -8,15 +8,13 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
-import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
-from release_sources import RELEASES, source_of
+from release_sources import OUTDATED, RELEASES, SUPPORTED, run_program, source_of
 
 import corgi
 from corgi.base import levels
@@ -30,7 +28,6 @@ from waiting import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
 
-INCARNATIONS_LEVEL = 4
 HERE = Path(__file__).resolve().parent.parent
 KEYS = 16
 ROUND_S = 0.04  # pause between rounds of one message per key
@@ -50,6 +47,12 @@ class MixedCluster(ProcessCluster):
 
     def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
         return super().launch(node, ["--bootstrap-if-empty" if word == "--rejoin" else word for word in arguments])
+
+    def restart(self) -> None:
+        """Stop all nodes, and start them with this release."""
+        self.stop()
+        self.old.clear()
+        self.start_nodes(self.nodes)
 
     def incarnations(self) -> set[str | None]:
         identities = (json.loads((node.folder / "node.json").read_text()) for node in self.nodes)
@@ -80,7 +83,7 @@ async def status_when(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict
     return await eventually(good_report, lambda: last.get("problems"))
 
 
-@pytest.mark.parametrize("release", RELEASES if CAMPAIGN else [min(RELEASES), [*RELEASES][-1]])
+@pytest.mark.parametrize("release", SUPPORTED)
 async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, release: str) -> None:
     commit, old_level = RELEASES[release]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
@@ -108,15 +111,14 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
             publishing = asyncio.create_task(publish(mq))
             working = asyncio.create_task(mq.run(double, "in", group="g", semantics="exactly_once", start="earliest"))
             for number, old in ((1, False), (1, True), (2, False), (3, False), (1, False)):  # node 1 is downgraded once
-                wipe = number == 2 and old_level > levels.FIRST  # it must find the history of the earlier release
+                wipe = number == 2  # it must find the history of the earlier release
                 await asyncio.to_thread(cluster.change, number, old=old, wipe=wipe)
                 told = await status_when(mq, lambda told: bool(told["healthy"]))
                 assert told["feature_level"]["level"] == old_level
             [incarnation] = cluster.incarnations()
-            assert bool(incarnation) == (old_level >= INCARNATIONS_LEVEL)
+            assert incarnation
             assert await mq.raise_level() == levels.NEWEST
             await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
-            await status_when(mq, lambda _: len(ids := cluster.incarnations()) == 1 and ids != {""})
             stop.set()
             published = await publishing
             async with asyncio.timeout(PATIENCE_S):
@@ -143,59 +145,9 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
         await asyncio.to_thread(cluster.stop)
 
 
-async def test_rolling_upgrade_keeps_delays_leases_and_backoffs(tmp_path: Path) -> None:
-    """The deadlines of the topic "soon" pass during or after the upgrade, and those of "later" are an hour away."""
-    cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES["0.4.0"][0], tmp_path))
-    waits_s = {"soon": 15, "later": 3600}
-
-    async def withhold(mq: Corgi, topic: str) -> None:
-        await mq.topics.create(topic, queues=True, delays=True)
-        await mq.publish(topic, b"job", key="delayed", delay=waits_s[topic])
-        for key in ("retried", "leased"):
-            await mq.publish(topic, b"job", key=key)
-            [job] = await mq.leases.receive(topic, group="g", lease=waits_s[topic], wait="20s")
-            if key == "retried":
-                await mq.leases.settle(topic, [corgi.Verdict(job.receipt, "retry", waits_s[topic])])
-
-    async def deadlines_ms(mq: Corgi) -> list[float]:
-        [timer] = (await mq.timers.list("later")).next
-        queues = [await mq.queues.describe("later", key, group="g") for key in ("retried", "leased")]
-        return [timer.time.timestamp() * 1000, *[queue.not_before_ms for queue in queues]]
-
-    async def arrival_times(mq: Corgi) -> dict[bytes | None, float]:
-        arrived: dict[bytes | None, float] = {}
-        while len(arrived) < 3:
-            for job in await mq.leases.receive("soon", group="g", lease="1h", wait="1s"):
-                arrived[job.message.key] = time.monotonic()
-        return arrived
-
-    await asyncio.to_thread(cluster.start)
-    try:
-        async with corgi.connect(cluster.native) as mq:
-            await status_when(mq, lambda told: told["feature_level"]["level"] == RELEASES["0.4.0"][1])
-            began = time.monotonic()
-            for topic in waits_s:
-                await withhold(mq, topic)
-            before = await deadlines_ms(mq)
-            for number in (1, 2, 3):
-                await asyncio.to_thread(cluster.change, number, old=False)
-                await status_when(mq, lambda told: bool(told["healthy"]))
-            assert await mq.raise_level() == levels.NEWEST
-            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
-            await asyncio.to_thread(cluster.change, 1, old=False)
-            arrived = await asyncio.wait_for(arrival_times(mq), PATIENCE_S)
-            assert set(arrived) == {b"delayed", b"retried", b"leased"}
-            assert min(arrived.values()) >= began + waits_s["soon"]
-            for old_ms, new_ms in zip(before, await deadlines_ms(mq), strict=True):
-                assert old_ms - 100 <= new_ms <= old_ms + PATIENCE_S * 1000
-            assert await mq.leases.receive("later", group="g", lease="1h") == []
-    finally:
-        await asyncio.to_thread(cluster.stop)
-
-
-async def test_resets_stay_whole_through_the_upgrade_from_0_8_0(tmp_path: Path) -> None:
+async def test_resets_stay_whole_through_the_upgrade(tmp_path: Path) -> None:
     """One reset follows another without a pause, while each node is upgraded and while the level is activated."""
-    commit, old_level = RELEASES["0.8.0"]
+    commit, old_level = RELEASES[SUPPORTED[0]]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     topics = {"events": False, "jobs": True}  # whether each has queues
     partitions = 6
@@ -243,9 +195,9 @@ async def test_resets_stay_whole_through_the_upgrade_from_0_8_0(tmp_path: Path) 
         await asyncio.to_thread(cluster.stop)
 
 
-async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade_from_0_8_0(tmp_path: Path) -> None:
+async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade(tmp_path: Path) -> None:
     """Batches follow each other without a pause, and one stays open from the old release until after the activation."""
-    commit, old_level = RELEASES["0.8.0"]
+    commit, old_level = RELEASES[SUPPORTED[0]]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     states: dict[str, str] = {}
     callbacks: list[bytes] = []
@@ -318,51 +270,74 @@ async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade_from_0_8
         await asyncio.to_thread(cluster.stop)
 
 
-OLD_WORKER = """
+OLD_PUBLISHER = """
 import asyncio, sys
-sys.path.insert(0, sys.argv[1])
 import corgi
 
-async def handle(job):
-    print(job.offset, job.attempt, flush=True)
-    if job.offset == 0:
-        await asyncio.to_thread(sys.stdin.readline)
-
 async def main():
-    async with corgi.connect(sys.argv[2]) as mq:
-        await mq.run(handle, "jobs", group="g", session_timeout="10m")
+    async with corgi.connect(sys.argv[1], request_timeout=float(sys.argv[2])) as mq:
+        await mq.topics.create("t", partitions=3)
+        for number in range(6):
+            await mq.publish("t", b"%d" % number, partition=number % 3)
 
 asyncio.run(main())
 """
 
 
-async def test_worker_and_receipt_of_0_4_0_last_through_the_upgrade(tmp_path: Path) -> None:
-    """The old worker cannot return its prefetched jobs, so a purge neither takes nor counts them."""
-    source = source_of(RELEASES["0.4.0"][0], tmp_path)
-    cluster = MixedCluster(tmp_path / "cluster", source)
-    await asyncio.to_thread(cluster.start)
-    worker = None
+async def publish_with_its_sdk(cluster: MixedCluster) -> None:
+    done = await run_program(cluster.source, "-c", OLD_PUBLISHER, cluster.native, str(PATIENCE_S))
+    assert done.returncode == 0, done.stderr
+
+
+async def check_upgraded(cluster: MixedCluster) -> None:
+    """Check that the cluster serves its old messages and a new one, at a level that leaves the way back to 0.9.0."""
+    async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+        await mq.publish("t", b"6")
+        assert sorted([int(message.value) async for message in mq.replay("t")]) == list(range(7))
+        report = await status_when(mq, lambda report: bool(report["healthy"]))
+        assert report["feature_level"]["level"] == levels.SERVED
+        await status_when(mq, lambda _: len(ids := cluster.incarnations()) == 1 and ids != {""})
+
+
+@pytest.mark.parametrize("release", OUTDATED if CAMPAIGN else ["0.2.0"])
+async def test_outdated_cluster_is_refused_until_it_is_stopped_and_started(tmp_path: Path, release: str) -> None:
+    """Node 2 is upgraded first, so that it dials one outdated node, and another one dials it."""
+    cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES[release][0], tmp_path))
+
+    def has_logged(node: int, outdated: int) -> bool:
+        return f"node {outdated} runs a release before 0.9.0" in cluster.node(node).log.read_text()
+
+    await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
     try:
-        async with corgi.connect(cluster.native) as mq, asyncio.timeout(3 * PATIENCE_S):
-            await status_when(mq, lambda told: told["feature_level"]["level"] == RELEASES["0.4.0"][1])
-            await mq.topics.create("jobs", queues=True, partitions=1)
-            (await mq.publish_many("jobs", [("ada", b"job")] * 3)).raise_first()
-            [leased] = await mq.leases.receive("jobs", group="http", lease="1h", wait="20s")
-            command = sys.executable, "-c", OLD_WORKER, str(source), cluster.native
-            worker = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            assert await worker.stdout.readline() == b"0 1\n"
+        await publish_with_its_sdk(cluster)
+        with pytest.raises(corgi.CorgiError, match="upgrade the nodes first"):
+            await corgi.connect(cluster.native)
+        await asyncio.to_thread(cluster.change, 2, old=False)
+        await eventually(lambda: has_logged(2, 1) and has_logged(2, 3) and has_logged(1, 1))
+        await asyncio.to_thread(cluster.restart)
+        await check_upgraded(cluster)
+    finally:
+        await asyncio.to_thread(cluster.stop)
+
+
+@pytest.mark.parametrize("release", OUTDATED if CAMPAIGN else OUTDATED[-1:])
+async def test_outdated_cluster_is_rolled_through_0_9_0(tmp_path: Path, release: str) -> None:
+    cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES[release][0], tmp_path))
+    (tmp_path / "between").mkdir()
+    await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
+    try:
+        await publish_with_its_sdk(cluster)
+        cluster.source = source_of(RELEASES["0.9.0"][0], tmp_path / "between")
+        for number in (1, 2, 3):
+            await asyncio.to_thread(cluster.change, number, old=True)
+        async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+            await status_when(mq, lambda report: bool(report["healthy"]))
+            command = "-m", "corgi", "cluster", "level", "--raise", "--cluster", cluster.native
+            done = await run_program(cluster.source, *command)
+            assert done.returncode == 0, done.stderr
             for number in (1, 2, 3):
                 await asyncio.to_thread(cluster.change, number, old=False)
-                await status_when(mq, lambda told: bool(told["healthy"]))
-            assert await mq.raise_level() == levels.NEWEST
-            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
-            await mq.leases.extend("jobs", leased.receipt, "1h")
-            assert await mq.leases.settle("jobs", [corgi.Verdict(leased.receipt, "ack")]) == [None]
-            assert await mq.queues.purge_all("jobs", group="g") == 0
-            worker.stdin.write(b"\n")
-            assert [await worker.stdout.readline() for _ in range(2)] == [b"1 1\n", b"2 1\n"]
+                await status_when(mq, lambda report: bool(report["healthy"]))
+        await check_upgraded(cluster)
     finally:
-        if worker is not None:
-            worker.kill()
-            await worker.communicate()
         await asyncio.to_thread(cluster.stop)

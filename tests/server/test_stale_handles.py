@@ -17,7 +17,6 @@ from founding_support import FixedCommandCluster
 
 import corgi
 from corgi import CorgiError, Verdict
-from corgi.base import levels
 from gateway.gateway_support import gateway_for, problem
 from waiting import PATIENCE_S, eventually
 
@@ -408,13 +407,10 @@ async def test_plain_offset_names_another_message_after_a_recovery(story: Story)
     assert [message.value async for message in story.mq.replay("events", start=old.offset)] == [b"new"]
 
 
-async def test_http_cursors_stay_readable_for_0_4_until_level_5(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_http_cursor_of_0_4_stays_readable(story: Story) -> None:
     await story.mq.publish("events", b"old")
     async with gateway_for(story.servers) as (_, http):
-        with monkeypatch.context() as patch:
-            patch.setattr(levels, "HISTORY_CURSORS", levels.NEWEST + 1)
-            cursor = (await http.get("/v1/topics/events/messages")).json()["cursor"]
+        cursor = f"{(await story.mq.topics.describe('events')).id}-1"
         await story.mq.publish("events", b"new")
         page = (await http.get("/v1/topics/events/messages", params={"start": cursor})).json()
-    assert cursor == f"{(await story.mq.topics.describe('events')).id}-1"
     assert [message["value"] for message in page["messages"]] == ["new"]

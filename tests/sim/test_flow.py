@@ -165,14 +165,8 @@ def test_large_messages_run_at_disk_speed_without_blocking_small_ones() -> None:
     assert load.counted("retransmits", "resubmitted", "learned_slots") == 0
 
 
-@pytest.mark.parametrize("peers", ["current", "older"])
-def test_an_election_does_not_fill_a_slow_link_with_copies_of_its_promises(
-    monkeypatch: pytest.MonkeyPatch, peers: str
-) -> None:
+def test_an_election_does_not_fill_a_slow_link_with_copies_of_its_promises() -> None:
     """Every node restarts with large open votes, each of which takes 0.75 s to send."""
-    if peers == "older":
-        monkeypatch.setattr("corgi.broker.links.links.PACED_VERSION", math.inf)
-        monkeypatch.setattr("corgi.broker.peers.data_link.STALL_PATIENCE", 1e9)  # so that the links carry no probes
     load = Load()
     cluster, network = load.cluster, load.cluster.network
     send = network.send

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from corgi.base.errors import BY_CODE, BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import FRAME_BYTES_MAX
-from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire.client_session import Answer, CallerSession
 from corgi.wire.frame import Frame, encode_frame
@@ -97,7 +96,7 @@ def test_requests_answers_and_pushes_arrive_as_they_were_sent() -> None:
     assert reply == Answer(first, m.ProduceReply(((0, Offset(4), 1), (0, Offset(9), 1))), b"")
 
 
-@pytest.mark.parametrize(("low", "high"), [(m.NATIVE_VERSION + 1, 9), (0, 0), (-5, -1), (5, 1)])
+@pytest.mark.parametrize(("low", "high"), [(m.NATIVE_VERSION + 1, 9), (9, m.NATIVE_VERSION)])
 def test_incompatible_versions_are_refused_with_a_message(low: int, high: int) -> None:
     pair = Pair(hello=False)
     with pytest.raises(CorgiError, match="unsupported-version") as caught:
@@ -109,21 +108,25 @@ def test_incompatible_versions_are_refused_with_a_message(low: int, high: int) -
     assert str(high) in str(pair.client.failure)
 
 
+@pytest.mark.parametrize("high", [-1, 1, 2])
+def test_client_before_0_9_is_refused_with_the_remedy(high: int) -> None:
+    with pytest.raises(CorgiError, match=r"before 0\.9\.0.*upgrade it"):
+        Pair(hello=False).server.request(frame_of(m.Hello(1, high)))
+
+
+@pytest.mark.parametrize("verb", ["speaks", "supports"])
+def test_node_before_0_9_is_refused_with_the_remedy(verb: str) -> None:
+    pair = Pair(hello=False)
+    pair.server.fail(CorgiError("unsupported-version", f"this node {verb} versions 1 to 2, the other side 3 to 4"))
+    pair.down()
+    assert pair.client.failure is not None
+    assert "upgrade the nodes first" in pair.client.failure.message
+
+
 def test_a_newer_client_is_met_at_our_version() -> None:
     pair = Pair(hello=False)
     pair.server.request(frame_of(m.Hello(1, 99)))
     assert pair.server.version == m.NATIVE_VERSION
-
-
-@pytest.mark.parametrize(("version", "told"), [(1, "overloaded"), (2, "too-many-members")])
-def test_a_limit_is_named_to_clients_that_know_its_error(version: int, told: str) -> None:
-    pair = Pair(hello=False)
-    pair.server.request(frame_of(m.Hello(1, version)))
-    for reply in (g.GroupHeartbeatReply, m.ErrorReply):
-        pair.server.reply(7, reply(BY_CODE["too-many-members"].number, "a group has at most 1000 members"))
-    _, *answers = pair.down()
-    assert [BY_NUMBER[answer.message.error].code for answer in answers] == [told] * 2
-    assert [answer.message.message for answer in answers] == ["a group has at most 1000 members"] * 2
 
 
 @pytest.mark.parametrize(("version", "code"), [(3, "overloaded"), (4, "topic-full")])
@@ -140,10 +143,10 @@ def test_a_full_topic_is_named_to_clients_that_know_its_error(version: int, code
 @pytest.mark.parametrize("cluster", ["00" * 16, "no hex"])
 def test_a_client_of_another_cluster_is_refused(cluster: str) -> None:
     with pytest.raises(CorgiError, match="wrong-cluster"):
-        Pair(hello=False).server.request(frame_of(m.Hello(1, 1, cluster=cluster)))
+        Pair(hello=False).server.request(frame_of(m.Hello(1, 3, cluster=cluster)))
     pair = Pair(hello=False)
-    pair.server.request(frame_of(m.Hello(1, 1, cluster=CLUSTER.hex())))
-    assert pair.server.version == 1
+    pair.server.request(frame_of(m.Hello(1, 3, cluster=CLUSTER.hex())))
+    assert pair.server.version == 3
 
 
 def test_nothing_is_taken_before_the_hello_and_no_second_one() -> None:
@@ -291,10 +294,9 @@ def test_correlation_ids_wrap_and_skip_zero() -> None:
     assert [client.request(m.Ping()) for _ in range(3)] == [2**32 - 1, 1, 2]
 
 
-@pytest.mark.parametrize("text", ["frame type {} is not known here", "unknown frame type {}"])
-def test_a_request_that_an_older_node_does_not_know_is_named(text: str) -> None:
+def test_a_request_that_an_older_node_does_not_know_is_named() -> None:
     pair = Pair()
-    refusal = CorgiError("unsupported-version", text.format(m.Produce.TYPE))
+    refusal = CorgiError("unsupported-version", f"unknown frame type {m.Produce.TYPE}")
     pair.server.reply(7, m.ErrorReply(refusal.kind.number, refusal.message))
     expected = (
         "node 3 runs an older release (corgi test), which does not support the Produce request; upgrade that node"

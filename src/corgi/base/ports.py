@@ -298,10 +298,6 @@ class Network(Protocol):
 
     def send(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None: ...
 
-    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
-        """Return a function that tells whether anything sent to the peer before this call is still queued."""
-        ...
-
     def beat(self, peer: NodeId, message: Message) -> None:
         """Send on the heartbeat connection."""
         ...

@@ -379,8 +379,8 @@ async def _raise(mq: Corgi, nodes: Sequence[NodeDescription], gone: tuple[int, .
     unknown = set(gone) - {node.node for node in nodes}
     if unknown:
         raise CorgiError("invalid-argument", f"node {min(unknown)} is not a member of this cluster")
-    known = [(reply.counters.get("feature_level_known", levels.FIRST), reply) for reply in await mq.status()]
-    newest = max([levels.FIRST + 1, *(level for level, _ in known)])
+    known = [(reply.counters.get("feature_level_known", levels.SERVED), reply) for reply in await mq.status()]
+    newest = max([level for level, _ in known], default=levels.SERVED)
     old = [reply for level, reply in known if level < newest]
     if old:
         message = f"node {old[0].node} runs {old[0].software}, which does not support feature level {levels.NEWEST}"

@@ -73,7 +73,7 @@ class JobCopier:
 
     Attributes:
         with_timers: The topics in which a timer or schedule was read.
-        refused: Whether ``run`` lacks a permission or a feature level, or None while that is unknown.
+        refused: Whether ``run`` lacks a permission, or None while that is unknown.
     """
 
     def __init__(

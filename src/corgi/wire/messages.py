@@ -20,7 +20,6 @@ from corgi.base.topic_settings import ParsedSettings
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 
 NATIVE_VERSION = 4
-PARTITIONERS_VERSION = 3
 NATIVE_VERSION_MIN = 3  # that of release 0.9.0
 FULL_TOPICS_VERSION = 4  # Until level 11: the first version whose clients know the error topic-full
 REPLY_OFFSET = 128  # between the types of a request and of its reply

@@ -24,33 +24,6 @@ HeaderFilter = tuple[str, bytes]  # a header name, and bytes that its value cont
 EventRecord = tuple[int, bytes, bytes | None]  # the timestamp, key and value of a record in `__checkpoints`
 
 
-class FindTogether(WireRequest, frozen=True, array_like=True, gc=False):
-    """Find the batches that were stored atomically with a message. The SDK of 0.2.0 assembles traces with it."""
-
-    TYPE: ClassVar[int] = 43
-    topic: TopicId
-    partition: int
-    offset: Offset
-
-    def check(self) -> None:
-        check_partition(self.topic, self.partition)
-        check_range("offset", self.offset, 0, I64 - 1)
-
-
-class FindTogetherReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``places`` has the topic, partition, first offset and message count of each batch.
-
-    ``node`` is the node that received the message (0 if unknown), and ``by`` is the name of its producer.
-    """
-
-    TYPE: ClassVar[int] = 171
-    error: int
-    message: str = ""
-    places: tuple[tuple[TopicId, int, Offset, int], ...] = ()
-    node: int = 0
-    by: str = ""
-
-
 class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     """Find the last ``limit`` matching messages of a partition with ``since_ms <= timestamp < until_ms``.
 
@@ -59,7 +32,7 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     ``timer`` selects one timer by its ID, whatever its state.
 
     With ``finished_by``, only messages that this consumer group has settled are found, except those that still run or
-    are recorded to have another ending than ``ending``. Releases before 0.9.0 ignore both fields.
+    are recorded to have another ending than ``ending``.
 
     With ``sent``, a publisher searches for its own send ID, for which Write replaces Read.
     """

@@ -8,8 +8,7 @@ from interrupted_calls import RECOVERY_S, after_each_write, prepared
 from several_writes import GROUP, code_of, freeze, ignore, progress, queue, used_group
 
 import corgi
-from corgi.base import levels
-from corgi.broker.consumers import reset_writes, resets
+from corgi.broker.consumers import resets
 from corgi.broker.service.futures import Future
 from corgi.client.transport.requests import ask_for, info_of
 from corgi.wire.group_messages import ResetGroup, ResetGroupReply
@@ -191,27 +190,6 @@ async def test_decision_that_has_timed_out_is_completed(virtual_cluster, monkeyp
     await asyncio.sleep(RECOVERY_S)
     task.cancel()
     assert await offsets(mq, "events") == [0, 0]
-
-
-@each_topic
-@pytest.mark.parametrize("crashes", [False, True])
-def test_level_is_activated_during_a_reset(monkeypatch, topic, crashes):
-    async def check(scene, task):
-        monkeypatch.setattr(levels, "ORDERED_RESETS", levels.NEWEST)
-        if crashes:
-            await scene.crash(task)
-        second = asyncio.create_task(send_reset(await scene.connect(), topic, 1, "second"))
-        await asyncio.sleep(0.5)
-        if not crashes:
-            scene.release()
-        await second
-        await send_reset(scene.mq, topic, 0, "first")
-        assert await offsets(scene.mq, topic) == ([0, 0] if crashes else [1, 1])
-        monkeypatch.setattr(levels, "ORDERED_RESETS", levels.NEWEST + 1)
-
-    monkeypatch.setattr(reset_writes, "ROUND_UNITS_MAX", 1)
-    monkeypatch.setattr(levels, "ORDERED_RESETS", levels.NEWEST + 1)
-    after_each_write(used_group, lambda mq: send_reset(mq, topic, 0, "first"), check)
 
 
 def test_reset_that_loses_against_a_deletions_fence_is_repeated():

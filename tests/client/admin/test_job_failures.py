@@ -8,7 +8,6 @@ import pytest
 from steering_support import G, Worker, fail_over, jobs_in, topic_with
 
 import corgi
-from corgi.base import levels
 
 
 def raised(text):
@@ -63,13 +62,3 @@ async def test_tracebacks_that_exceed_one_request_are_all_kept(mq, name):
         await asyncio.gather(*[job.retry("1h", reason=error) for job, error in zip(jobs, errors, strict=True)])
     listed = await jobs_in(mq, name, "retrying", limit=1_000)
     assert [f"KeyError: {job.message.offset}\n" in job.traceback for job in listed] == [True] * count
-
-
-async def test_lower_level_stores_only_the_error(mq, name, monkeypatch):
-    monkeypatch.setattr(levels, "SETTLEMENT_FIELDS", levels.NEWEST + 1)
-    await topic_with(mq, name, ("a", b"fail"))
-    worker = Worker(mq, name)
-    await asyncio.sleep(2)
-    await worker.stop()
-    [job] = await jobs_in(mq, name, "retrying")
-    assert (job.error, job.traceback) == ("ValueError: the first attempt fails", "")

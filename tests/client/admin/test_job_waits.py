@@ -8,12 +8,10 @@ import pytest
 from steering_support import G, Worker, fail_over, jobs_in, kinds_of, offsets_in, topic_with
 
 import corgi
-from corgi.base import levels
 from corgi.broker.delays import early
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.steering import backoffs
 from corgi.broker.service.tasks import NoClient
-from waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -213,36 +211,6 @@ async def test_plain_topic_cannot_postpone(mq, name):
 
     await mq.run(handle, name, start="earliest", stop=stop, **G)
     assert errors == ["only a message of a topic with queues can be postponed"]
-
-
-async def test_running_worker_learns_that_the_level_was_raised(mq, name, virtual_cluster):
-    await topic_with(mq, name, ("a", b"job"))
-    async with mq.queue(name, "a", **G) as reader:
-        message = await anext(reader)
-        mq._shell.core.routing.level = 4
-        metadata = virtual_cluster.nodes.process_of(1).node.services.metadata
-        metadata._level = 4
-        metadata.wake()
-        await asyncio.sleep(2)
-        message.postpone("1s")
-        assert (await anext(reader)).attempt == 1
-
-
-async def test_steering_needs_its_feature_level(mq, name, monkeypatch):
-    await topic_with(mq, name, ("a", b"job"))
-    await mq.groups.create("g", name)
-    require = levels.require
-    level_4 = levels.Level(4)
-    monkeypatch.setattr(levels, "require", lambda _active, _recorded, *feature: require(level_4, level_4, *feature))
-    monkeypatch.setattr(levels, "STEERED_JOBS", levels.NEWEST + 1)  # for the client's own check
-    for steer in (mq.jobs.cancel, mq.jobs.run_now):
-        with pytest.raises(corgi.CorgiError, match="corgi cluster level"):
-            await steer(f"{name}/0@0", **G)
-    async with mq.queue(name, "a", **G) as reader:
-        message = await anext(reader)
-        with pytest.raises(corgi.CorgiError, match="corgi cluster level"):
-            message.postpone("1s")
-        await eventually(lambda: offsets_in(mq, name, "running"))
 
 
 async def test_job_in_its_backoff_is_not_traced_as_limited(mq, name):

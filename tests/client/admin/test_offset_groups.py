@@ -8,7 +8,6 @@ from contextlib import nullcontext
 import pytest
 
 import corgi
-from corgi.base import levels
 from corgi.client.arguments import OwnHeaders
 from corgi.core.state import dedup
 
@@ -122,7 +121,7 @@ async def test_retry_leaves_a_letter_from_before_level_8(mq, name, monkeypatch, 
     if settled_by == "filter":
         await mq.groups.set_filter("mail", name, {"type": "paid"})
     with monkeypatch.context() as patch:
-        patch.setattr(levels, "CONTINUED_JOBS", levels.NEWEST + 1)
+        patch.setattr("corgi.base.dead_letters.BY_OFFSET", "unmarked")
         await by_offset(mq, name, "mail", rejects=True)
     if settled_by == "pause":
         await mq.groups.create("mail", name)

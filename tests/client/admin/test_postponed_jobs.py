@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from steering_support import G, fail_over, jobs_in, kinds_of, topic_with
 
-from corgi.base import levels
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.service.tasks import NoClient
 
@@ -32,16 +31,6 @@ async def test_the_last_verdict_decides_whether_a_job_is_failing(mq, name, virtu
         await job.retry("1h")
         assert await counts(mq, name) == (1, 1, 0)
         assert [job.postponed for job in await jobs_in(mq, name, "retrying")] == [False]
-
-
-async def test_lower_level_knows_postponed_jobs_that_never_failed(mq, name, monkeypatch):
-    monkeypatch.setattr(levels, "SETTLEMENT_FIELDS", levels.NEWEST + 1)
-    await topic_with(mq, name, ("a", b"job"))
-    async with mq.receiver(name, **G) as receiver:
-        await (await receiver.receive())[0].postpone("1h")
-    assert await counts(mq, name) == (1, 0, 1)
-    await mq.jobs.cancel(f"{name}/0@0", **G)
-    assert await counts(mq, name) == (0, 0, 0)
 
 
 @pytest.mark.virtual_cluster(nodes=3)

@@ -6,9 +6,8 @@ from functools import partial
 import pytest
 
 import corgi
-from corgi.base import levels
 from corgi.base.errors import NOT_LEADER, OK
-from corgi.broker.consumers import legacy_resets, reset_writes, resets
+from corgi.broker.consumers import reset_writes, resets
 from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join
 from corgi.broker.consumers.coordinator import Coordinator
@@ -22,12 +21,6 @@ from fake_connection import Connection
 pytestmark = pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])
 
 NON_MEMBER = Committer("g", "", "", -1)
-
-
-@pytest.fixture(autouse=True, params=["with a record", pytest.param("below level 9", marks=pytest.mark.long)])
-def _mechanism(request, monkeypatch):
-    if request.param == "below level 9":
-        monkeypatch.setattr(levels, "ORDERED_RESETS", levels.NEWEST + 1)
 
 
 async def consume(mq):
@@ -96,8 +89,7 @@ def after_next_round(monkeypatch, wait):
         return failures
 
     monkeypatch.setattr(reset_writes, "ROUND_UNITS_MAX", 1)
-    for module in (resets, legacy_resets):
-        monkeypatch.setattr(module, "write_round", write_and_wait)
+    monkeypatch.setattr(resets, "write_round", write_and_wait)
     return waited
 
 

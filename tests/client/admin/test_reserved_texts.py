@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from steering_support import G, topic_with
 
 import corgi
-from corgi.base import levels
 from corgi.client.admin.dead_letters import DeadLetter
 from corgi.wire.queue_messages import SettleMessages
 
@@ -15,13 +14,6 @@ pytestmark = pytest.mark.long
 
 
 NAMES = ["purge", "purge:accounts", "retention", "timed lease", "cancelled by an operator:x"]
-
-
-@pytest.fixture(params=[True, False], ids=["fields", "legacy"])
-def has_fields(request, monkeypatch):
-    if not request.param:
-        monkeypatch.setattr(levels, "SETTLEMENT_FIELDS", levels.NEWEST + 1)
-    return request.param
 
 
 async def events_of(mq, topic):
@@ -35,7 +27,7 @@ async def events_of(mq, topic):
 
 
 @pytest.mark.parametrize("worker", NAMES)
-async def test_worker_name_has_no_meaning(virtual_cluster, name, has_fields, worker):
+async def test_worker_name_has_no_meaning(virtual_cluster, name, worker):
     async with corgi.connect(virtual_cluster.servers, name=worker) as mq:
         await topic_with(mq, name, ("a", b"job"))
         async with mq.receiver(name, **G) as receiver:
@@ -43,10 +35,10 @@ async def test_worker_name_has_no_meaning(virtual_cluster, name, has_fields, wor
             await job.ack()
         [event] = await events_of(mq, name)
     assert event.kind == "done"
-    assert event.by == worker if has_fields else worker in event.by
+    assert event.by == worker
 
 
-async def test_purge_names_its_client(virtual_cluster, name, has_fields):
+async def test_purge_names_its_client(virtual_cluster, name):
     async with corgi.connect(virtual_cluster.servers, name="purge:ops") as mq:
         await topic_with(mq, name, ("a", b"job"))
         await mq.groups.create("g", name)
@@ -55,7 +47,7 @@ async def test_purge_names_its_client(virtual_cluster, name, has_fields):
 
 
 @pytest.mark.parametrize("reason", ["postponed without counting an attempt", "returned without counting an attempt"])
-async def test_reason_has_no_meaning(mq, name, has_fields, reason):
+async def test_reason_has_no_meaning(mq, name, reason):
     await topic_with(mq, name, ("a", b"job"))
     async with mq.receiver(name, **G) as receiver:
         [job] = await receiver.receive()
@@ -67,7 +59,7 @@ async def test_reason_has_no_meaning(mq, name, has_fields, reason):
     assert failed.text.startswith(reason)
 
 
-async def test_reason_cannot_forge_a_traceback(mq, name, has_fields):
+async def test_reason_cannot_forge_a_traceback(mq, name):
     await topic_with(mq, name, ("a", b"job"))
     async with mq.receiver(name, **G) as receiver:
         [job] = await receiver.receive()
@@ -76,7 +68,7 @@ async def test_reason_cannot_forge_a_traceback(mq, name, has_fields):
         except ValueError as error:
             await job.reject(error)
     [letter] = [DeadLetter.of(message) async for message in mq.replay(f"{name}.dead.g")]
-    assert letter.error == ("ValueError: a\0traceback\0b" if has_fields else "ValueError: a b")
+    assert letter.error == "ValueError: a\0traceback\0b"
     assert letter.traceback.startswith("Traceback")
 
 

@@ -24,7 +24,6 @@ from several_writes import (
 )
 
 import corgi
-from corgi.base import levels
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.kafka.apis import delete_share_group_offsets
 from corgi.broker.kafka.errors import Code
@@ -234,25 +233,6 @@ def test_reader_of_one_partition_keeps_all_share_offsets():
         scene.cluster.run(check(scene))
 
 
-def test_refused_deletion_changes_nothing_below_level_8(monkeypatch):
-    monkeypatch.setattr(levels, "DELETION_FENCES", levels.NEWEST + 1)
-    test_refusal_changes_nothing("groups.delete")
-
-
-@pytest.mark.long
-def test_half_deletion_below_level_8_is_not_reported_as_a_refusal(monkeypatch):
-    async def check(scene, task):
-        worker = asyncio.create_task((await scene.connect()).run(ignore, "jobs", group=GROUP))
-        await asyncio.sleep(0.5)
-        scene.release()
-        if await task == "group-not-empty":
-            assert (await progress(scene.mq))[:4] == [1, 1, 1, 1]
-        worker.cancel()
-
-    monkeypatch.setattr(levels, "DELETION_FENCES", levels.NEWEST + 1)
-    after_each_write(used_group, CALLS["groups.delete"].call, check)
-
-
 @pytest.mark.long
 @pytest.mark.virtual_cluster(nodes=3)
 async def test_successor_completes_a_deletion(virtual_cluster, monkeypatch):
@@ -277,9 +257,7 @@ async def test_successor_completes_a_deletion(virtual_cluster, monkeypatch):
     assert await progress(mq) == [0, 0, 1, 1, {}]
 
 
-@pytest.mark.parametrize("needed_level", [levels.SCHEDULE_MOVES, levels.NEWEST + 1])
-async def test_two_puts_leave_one_schedule(virtual_cluster, monkeypatch, needed_level):
-    monkeypatch.setattr(levels, "SCHEDULE_MOVES", needed_level)
+async def test_two_puts_leave_one_schedule(virtual_cluster):
     mq = await corgi.connect(virtual_cluster.servers)
     await queue(mq)
     for _ in range(5):

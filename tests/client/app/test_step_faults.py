@@ -1,4 +1,4 @@
-"""Flows that meet deleted topics, a stalled worker, a full disk and an older feature level."""
+"""Flows that meet deleted topics, a stalled worker and a full disk."""
 
 import asyncio
 import contextlib
@@ -9,11 +9,8 @@ import pytest
 from app_support import app_of, until_state, working
 
 import corgi
-from corgi.base import levels
 from corgi.broker.queues.flows.records import is_head_key
 from corgi.client.flows.replay.children import Children
-from results_support import error_of
-from virtual_cluster import VirtualCluster
 
 pytestmark = pytest.mark.long
 
@@ -179,25 +176,6 @@ async def test_flow_outlasts_a_full_disk(virtual_cluster, fills_in):
     async with working(app):
         await job.result("5m")
     assert runs == {"first": 1, "child": 1, "last": 1}
-
-
-def test_first_step_names_its_feature_level(monkeypatch):
-    async def main():
-        app = app_of(cluster)
-
-        @app.job(attempts=1)
-        async def flow(job: corgi.Context) -> None:
-            await job.step("first", same, 1)
-
-        job = await flow.submit()
-        async with working(app):
-            status = await until_state(job, "dead")
-        for text in (status.error, (await error_of(job.send("value", 1))).message):
-            assert f"feature level {levels.FLOWS} is required for steps" in text
-
-    monkeypatch.setattr(levels, "NEWEST", levels.FLOWS - 1)
-    with VirtualCluster().running() as cluster:
-        cluster.run(main())
 
 
 async def test_stalled_attempt_does_not_compensate_a_job_that_has_succeeded(virtual_cluster):

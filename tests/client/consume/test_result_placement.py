@@ -8,7 +8,6 @@ import pytest
 
 import corgi
 from corgi import CorgiError, Message
-from corgi.base import levels
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.messages import CreateTopic, TopicReply
@@ -124,14 +123,8 @@ async def memory_topics(mq, monkeypatch):
     return await create_placed(mq, "orders", together=True, durability="memory")
 
 
-async def queues_at_level_6(mq, monkeypatch):
-    monkeypatch.setattr(levels, "QUEUE_TRANSACTIONS", levels.NEWEST + 1)
-    await mq.topics.create("orders", partitions=4, queues=True)
-    return await create_placed(mq, "orders", together=True)
-
-
 @pytest.mark.virtual_cluster(memory_groups=2)
-@pytest.mark.parametrize("create", [older_topics, memory_topics, queues_at_level_6])
+@pytest.mark.parametrize("create", [older_topics, memory_topics])
 async def test_worker_that_succeeds_by_coincidence_continues_and_warns_once(mq, caplog, monkeypatch, create):
     payments = await create(mq, monkeypatch)
     assert all(source == target for source, target in await pay_all(mq, payments))

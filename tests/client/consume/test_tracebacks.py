@@ -6,7 +6,6 @@ import asyncio
 import logging
 from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +13,6 @@ from hypothesis import strategies as st
 import corgi
 from corgi.base import dead_letters, part_names
 from corgi.base.dead_letters import TRACEBACK_BYTES_MAX, Origin, bounded_traceback
-from corgi.client.consume.leases.receipts import parse_receipt
 from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.tracebacks import traceback_in
 from waiting import eventually
@@ -142,17 +140,6 @@ async def test_many_letters_with_the_longest_tracebacks_are_stored(mq, name) -> 
     assert TRACEBACK_BYTES_MAX - 8 <= len(traceback.encode()) <= TRACEBACK_BYTES_MAX
     assert "in look_up_customer" in traceback
     assert "ValueError: cause 9" in traceback
-
-
-async def test_a_node_of_an_earlier_release_gets_no_traceback(mq, name) -> None:
-    await mq.topics.create(name, queues=True)
-    await mq.publish(name, b"{}", key="ada")
-    [leased] = await mq.leases.receive(name, group="g", wait="1s")
-    receipt = str(msgspec.structs.replace(parse_receipt(leased.receipt), history=""))
-    mq._shell.core.routing.level = 4
-    await mq.leases.settle(name, [corgi.Verdict(receipt, "reject", reason=raised(look_up_customer))])
-    [letter] = await letters_of(mq, name)
-    assert (letter.error, letter.traceback) == ("KeyError: 'id'", "")
 
 
 def test_an_exception_that_cannot_be_formatted_still_has_a_reason() -> None:

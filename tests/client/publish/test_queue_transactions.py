@@ -4,9 +4,7 @@ import asyncio
 
 import pytest
 
-import corgi
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.broker.service import validation
 from corgi.client.admin import dead_letters
 from corgi.client.publish.atomic import AtomicBlocks
@@ -195,17 +193,6 @@ async def test_outcomes_hold_through_a_restart_of_every_node(virtual_cluster, mq
     await aborting.abort()
     assert await ready(mq, jobs) == 1
     assert await take_all(mq, jobs) == [b"committed"]
-
-
-async def test_lower_feature_level_refuses_with_the_remedy(mq, jobs, monkeypatch):
-    monkeypatch.setattr(levels, "QUEUE_TRANSACTIONS", levels.NEWEST + 1)
-    mail = await create_placed(mq, jobs, together=False, queues=True)
-    with pytest.raises(corgi.CorgiError, match="corgi cluster level --raise") as refusal:  # noqa: PT012 - the block commits
-        async with mq.atomic() as tx:
-            tx.publish(jobs, b"bill", key="17")
-            tx.publish(mail, b"confirm", key="17")
-    assert refusal.value.code == "invalid-record"
-    assert [await mq.topics.offsets(topic) for topic in (jobs, mail)] == [{0: 0}, {0: 0}]
 
 
 @pytest.mark.virtual_cluster(memory_groups=2)

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 import corgi
-from corgi.base import levels
 from corgi.broker.delays import early
 from corgi.client.core.requests import RequestTracker
 from corgi.client.publish import timers as timer_api
@@ -414,12 +413,6 @@ async def test_node_refuses_partitions_of_several_paxos_groups(mq, requests):
     other = next(partition for partition, group in enumerate(groups) if group != groups[event.partition])
     spread = PublishTogether(bytes(12), (event, msgspec.structs.replace(timer, partition=other)))
     assert await code_of(ask_for(mq._shell, spread, PublishTogetherReply, **options)) == "invalid-argument"
-
-
-async def test_replacing_needs_its_feature_level(mq, monkeypatch):
-    await mq.topics.create("t")
-    monkeypatch.setattr(levels, "TIMERS_TOGETHER", levels.NEWEST + 1)
-    assert await code_of(mq.publish("t", b"", delay=1, timer_id="name", replace=True)) == "unsupported-version"
 
 
 @three_nodes

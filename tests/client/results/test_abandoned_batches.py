@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 import corgi
-from corgi.base import levels
 from corgi.client.publish.renewals import LEASE_S
 from corgi.client.publish.transactions import TwoPhases
 from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
@@ -50,20 +49,11 @@ async def test_killed_submitter_holds_jobs_back_only_briefly(virtual_cluster, mo
     assert worker.result().handled == 1
 
 
-@pytest.mark.parametrize("level", [levels.NEWEST, levels.NEWEST + 1], ids=["renewed", "at an older level"])
-async def test_slow_submitter_keeps_its_transaction(virtual_cluster, monkeypatch, level):
-    monkeypatch.setattr(levels, "RENEWED_TRANSACTIONS", level)
+async def test_slow_submitter_keeps_its_transaction(virtual_cluster, monkeypatch):
     mq = await connected(virtual_cluster)
     begun = before_commit(monkeypatch, lambda: asyncio.sleep(3 * LEASE_S))
     await mq.submit_batch(TOPIC, [b"job"])
     assert len(begun) == 1
-
-
-async def test_older_level_keeps_the_full_timeout(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(levels, "RENEWED_TRANSACTIONS", levels.NEWEST + 1)
-    mq = await connected(virtual_cluster)
-    await kill_submitter(virtual_cluster, monkeypatch, 2)
-    assert [transaction.life_ms for transaction in await mq.transactions()] == [30_000]
 
 
 async def test_renewals_end_at_the_publish_timeout(virtual_cluster, monkeypatch):

@@ -10,7 +10,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 import corgi
 from backup.backup_support import RestoredCluster
-from corgi.base import job_results, levels
+from corgi.base import job_results
 from corgi.broker.queues.outcomes import reports
 from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker
@@ -397,18 +397,6 @@ async def test_job_that_a_restore_has_lost_gets_no_other_ending(real_mq, servers
         await mq.topics.trim(TOPIC, before={0: 2})
         assert await state_of(mq.job(lost.id)) == "result_expired"
         assert await state_of(new) == "no_result"
-
-
-async def test_filtered_letter_remains_at_an_older_level(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(levels, "CONTINUED_JOBS", levels.NEWEST + 1)
-    mq = await connected(virtual_cluster, **SETTLED)
-    for kind in ("old", "new"):
-        await mq.submit(TOPIC, kind, headers={"type": kind})
-    await reject_all(mq)
-    await mq.groups.set_filter(GROUP, TOPIC, {"type": "new"})
-    errors = await mq.topics.offsets(f"{TOPIC}.results")
-    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 1)
-    assert await mq.topics.offsets(f"{TOPIC}.results") == errors
 
 
 async def test_missing_results_topic_is_named(virtual_cluster):

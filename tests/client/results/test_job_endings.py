@@ -7,7 +7,6 @@ import pytest
 from ending_steps import ENDINGS, acknowledge, cancel, cancel_itself, delete, purge, reject, trim
 
 import corgi
-from corgi.base import levels
 from corgi.base.job_results import Ending
 from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.lookup import Lookup
@@ -188,32 +187,14 @@ async def test_dead_job_has_its_error(virtual_cluster):
     assert "ValueError: no such image" in str(failure)
 
 
-@pytest.mark.parametrize("level", [levels.LETTER_ENDINGS, levels.NEWEST + 1])
-async def test_error_is_kept_without_the_history(virtual_cluster, monkeypatch, level):
+async def test_error_is_kept_without_the_history(virtual_cluster):
     """The history cannot be searched for a delayed job whose message is deleted."""
-    monkeypatch.setattr(levels, "LETTER_ENDINGS", level)
     mq = await connected(virtual_cluster)
     job = await mq.submit(TOPIC, b"x", delay="100ms")
     async with working(mq, lambda message: message.reject("no such image")):
         await asyncio.sleep(1)
     await trim(mq, job)
     assert await job.status() == corgi.JobStatus("dead", "Rejected: no such image")
-
-
-async def test_late_error_of_an_older_worker_leaves_the_job_purged(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(levels, "LETTER_ENDINGS", levels.NEWEST + 1)
-    mq = await connected(virtual_cluster)
-    job = await mq.submit(TOPIC, b"x", key="key")
-    await purge_before_rejection(mq, job)
-    await trim(mq, job)
-    assert (await mq.job(job.id).status()).state == "purged"
-
-
-async def test_leader_stores_no_error_at_an_older_level(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(levels, "LETTER_ENDINGS", levels.NEWEST + 1)
-    mq = await connected(virtual_cluster)
-    await reject(mq, await mq.submit(TOPIC, b"x"))
-    assert not await stored(mq, "jobs.results")
 
 
 async def test_job_whose_message_is_unreadable_is_not_cancelled(virtual_cluster, monkeypatch):

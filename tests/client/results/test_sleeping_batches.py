@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import corgi
-from corgi.base import awaited_jobs, levels
+from corgi.base import awaited_jobs
 from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, encode_awaited
 from corgi.broker.queues.job_counts import JobCensus
 from corgi.broker.queues.outcomes import wake_ups
@@ -18,7 +18,7 @@ from corgi.client.results import batch_states
 from corgi.client.results.watch import ask_about
 from corgi.client.transport.requests import route_of
 from corgi.core.state.settled import PIECE, Settled, with_ranges
-from results_support import GROUP, TOPIC, connected, stored, upper, working
+from results_support import GROUP, TOPIC, connected, upper, working
 
 pytestmark = pytest.mark.long
 
@@ -232,21 +232,6 @@ async def test_nothing_remains_after_the_last_callback(virtual_cluster):
     await asyncio.sleep(1)
     assert len(node.driver.unfinished) == routines
     assert not any(part.timed for part in node.services.led_partitions.partitions.values())
-
-
-async def test_batches_poll_in_turn_below_level_8(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(levels, "SLEEPING_BATCHES", levels.NEWEST + 1)
-    monkeypatch.setattr(batch_callbacks, "CONCURRENCY", 1)
-    mq = await connected(virtual_cluster, partitions=1)
-    batch = await asleep(mq, "a")
-    await mq.queues.pause(TOPIC, group=GROUP, key="paused")
-    for _ in range(40):
-        await mq.submit_batch(TOPIC, [("paused", b"x")])
-    async with working(mq, upper):
-        await asyncio.sleep(1)
-        await mq.queues.resume(TOPIC, group=GROUP, key="a")
-        assert (await batch.result("1s")).failed == {}
-    assert not any(record.key.startswith(b"batch/") for record in await stored(mq, TOPIC + ".results"))
 
 
 OFFSETS = st.sets(st.integers(PIECE - 2 * BLOCK, PIECE + 2 * BLOCK))

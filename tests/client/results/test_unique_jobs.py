@@ -198,14 +198,6 @@ async def test_full_table_frees_only_the_names_of_ended_jobs(virtual_cluster, mo
     await assert_holds(mq, waiting)
 
 
-async def test_older_feature_level_is_named(virtual_cluster, monkeypatch):
-    mq = await connected(virtual_cluster)
-    monkeypatch.setattr(levels, "UNIQUE_JOBS", levels.NEWEST + 1)
-    error = await error_of(submit(mq))
-    assert (error.code, "required for unique jobs" in error.message) == ("unsupported-version", True)
-    assert await stored(mq, TOPIC) == []
-
-
 @pytest.mark.parametrize(
     "options",
     [{"dedup_id": "a"}, {"timer_id": "a", "delay": "1h"}, {"replace": True}, {"partition": 0}, {"unique": ""}],

@@ -9,10 +9,6 @@ import pytest
 
 import corgi
 from corgi.base.errors import CorgiError
-from corgi.wire import session
-from corgi.wire.catalog import REQUESTS
-from corgi.wire.codec import Codec
-from corgi.wire.trace_messages import FindMessages, RecordTrace, TraceMessages
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -146,23 +142,3 @@ async def test_more_and_larger_messages_than_one_reply_holds(mq: corgi.Corgi, na
     assert [len(trace.message.value or b"") for trace in await mq.trace(name, key="large")] == [900_000] * 6
     assert len(await mq.trace(name, limit=1_000)) == 256
     assert len(await mq.trace(name, limit=3)) == 3
-
-
-async def test_a_node_of_an_older_release(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    older = {
-        number: kind for number, kind in REQUESTS.items() if kind not in (FindMessages, TraceMessages, RecordTrace)
-    }
-    monkeypatch.setattr(session, "_REQUESTS", Codec(older))
-    stop = asyncio.Event()
-
-    async def handle(message: corgi.Delivered[bytes]) -> None:
-        if message.attempt < 3:
-            raise ValueError
-        stop.set()
-
-    await mq.topics.create(name, partitions=1)
-    await mq.publish(name, b"x")
-    await mq.run(handle, name, group="g", start="earliest", backoff="1ms", stop=stop)
-    with pytest.raises(CorgiError, match=r"a release before 0\.3\.0") as refused:
-        await mq.trace(name)
-    assert refused.value.code == "unsupported-version"

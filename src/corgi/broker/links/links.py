@@ -105,10 +105,6 @@ class Links:
         link = self.to(peer)
         return not link.is_connected or at < link.transit.arrived_to or not self.listen(peer)
 
-    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
-        """Like ``Network.watch_output``, for a peer that reports no counts. For others, ``is_answered`` decides."""
-        return (lambda: False) if self.to(peer).is_connected else self.port.watch_output(peer)
-
     def connected(self, peer: NodeId) -> None:
         self.crowded.pop(peer, None)
         self.to(peer).reset(self._clock.now(), is_connected=True)

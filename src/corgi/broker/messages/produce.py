@@ -386,7 +386,7 @@ class Produces(Service):
                 route = router.to_publish(topic, partition)
             else:
                 route = router.to_write(topic, partition)
-            records = check_writable(route, batch, client=request.client, placed=request.message.placed, later=True)
+            records = check_writable(route, batch, placed=request.message.placed, later=True)
             group = self._host.groups[route.group]
             if self.breaks.lowest or self._refused.by_producer:
                 self._forget_filled_breaks(request.client, group, topic, partition, header)

@@ -60,7 +60,6 @@ class PaxosHost:
         self.send_accept = rounds.send_accept
         self.is_answered = ctx.network.is_answered
         self.has_arrived = ctx.network.has_arrived
-        self.watch_output = ctx.network.watch_output
         self.small_bytes = ctx.options.small_bytes
         self.active = ctx.active
         self.spares: set[NodeId] = set()

@@ -19,7 +19,6 @@ from corgi.broker.node.handlers import handlers_of
 from corgi.broker.node.hooks import Hook, overrides
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.older_clients import KEYED_REQUESTS
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import Kind, Scope, Subject, is_refusal
 from corgi.broker.service.service import Service
@@ -110,11 +109,6 @@ class Requests:
             if self._meta.level < SERVED and kind not in BEFORE_SERVING:
                 raise levels.not_served()
             self._counts[kind] = self._counts.get(kind, 0) + 1
-            if (
-                kind in KEYED_REQUESTS
-                and getattr(session, "protocol_version", m.NATIVE_VERSION) < m.PARTITIONERS_VERSION
-            ):
-                self._router.check_older_request(session, message)
             handler.scope.wake()
             handler.call(session, correlation, message, payload)
         except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined

@@ -131,7 +131,6 @@ from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
 from corgi.broker.topics.stored_sizes import StoredSizes
 from corgi.broker.topics.time_lookups import TimeLookups
-from corgi.broker.trace.find_together import FindTogetherService
 from corgi.broker.trace.provenance import provenances
 from corgi.broker.trace.service import Traces
 from corgi.broker.trace.submitted_jobs import JobHistory
@@ -416,7 +415,6 @@ class Services:
                 self.idle_groups,
             ),
             Commits(node, self.router),
-            FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,
             self.key_indexes,
             self.key_lookups,

@@ -11,16 +11,14 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from corgi.base import levels, partitioners
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
 from corgi.base.part_names import holds_letters, source_of_letters
 from corgi.base.partitioners import KeyedPartitions
-from corgi.base.ports import ClientSession, Message
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import ServiceHost, log_in, replicas_of
-from corgi.broker.service.older_clients import KEYED_REQUESTS, check_version
 from corgi.broker.service.service import Service
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.topics import Topics
@@ -50,7 +48,6 @@ class PartitionRoute(NamedTuple):
         timestamps: The bounds on the records' timestamps, if the topic has any.
         mirrored: Only a mirror may append.
         check_size: If the topic has ``max_bytes``, raises CorgiError while it is full.
-        check_client: If the topic's partitioner is not the default, raises CorgiError for a client that ignores it.
     """
 
     group: GroupId
@@ -64,7 +61,6 @@ class PartitionRoute(NamedTuple):
     timestamps: TimestampBounds | None = None
     mirrored: bool = False
     check_size: Callable[[], None] | None = None
-    check_client: Callable[[ClientSession], None] | None = None
 
     def due_at(self, due_ms: int) -> PartitionRoute:
         """Return the rules for a delayed message, whose timestamp may be its due time."""
@@ -123,16 +119,6 @@ class PartitionRouter(Service):
         if self.memory.full_nodes and route.group < len(self._host.groups) and not self._holds_letters(topic):
             self.memory.check(replicas_of(self._host.groups[route.group]))
         return route
-
-    def check_older_request(self, client: ClientSession, message: Message) -> None:
-        """Raise CorgiError if one of the KEYED_REQUESTS names a topic whose partitioner the client ignores."""
-        for topic, partition in KEYED_REQUESTS[type(message)](message):
-            try:
-                route = self.to_write(topic, partition)
-            except CorgiError:
-                continue  # the handler reports it
-            if route.check_client is not None:
-                route.check_client(client)
 
     def group_to_read(self, topic: TopicId, partition: int) -> GroupId:
         """Return the group of a partition of any topic, including system topics. Raises like ``to_write``."""
@@ -207,7 +193,6 @@ class PartitionRouter(Service):
     ) -> PartitionRoute:
         date_ms = self._host.timekeeper.date_ms
         bounds = settings.timestamp_bounds
-        is_default = settings.partitioner == partitioners.DEFAULT
         return PartitionRoute(
             group=group,
             bytes_max=settings.max_batch_bytes,
@@ -219,7 +204,6 @@ class PartitionRouter(Service):
             keyless=settings.accepts_keyless,
             timestamps=None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms),
             mirrored=settings.is_following,
-            check_client=None if is_default else partial(check_version, name, settings.partitioner),
         )
 
 

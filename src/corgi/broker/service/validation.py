@@ -15,7 +15,6 @@ from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import TopicId
 from corgi.base.job_headers import check_job_headers
 from corgi.base.partitioners import PARTITIONERS, KeyedPartitions
-from corgi.base.ports import ClientSession
 from corgi.base.records import iter_batch, read_batch
 from corgi.base.setting_values import UNLIMITED
 from corgi.broker.service.delay_headers import check_undelayed
@@ -44,7 +43,6 @@ def check_writable(
     route: PartitionRoute,
     batch: memoryview,
     *,
-    client: ClientSession | None = None,
     placed: bool = False,
     later: bool = False,
 ) -> list[DecodedRecord] | None:
@@ -53,7 +51,6 @@ def check_writable(
     Args:
         route: The target partition.
         batch: The encoded record batch.
-        client: The publisher, unless its whole request has been checked (``older_clients``).
         placed: The producer has put each key in the partition of its queue, so that check is skipped.
         later: The caller handles delay headers. Otherwise a record that asks for a delay is refused.
 
@@ -65,8 +62,6 @@ def check_writable(
     """
     if route.mirrored:
         raise CorgiError("topic-mirrored")
-    if route.check_client is not None and client is not None:
-        route.check_client(client)
     if len(batch) > route.bytes_max:
         raise CorgiError(
             "record-too-large", f"the batch has {len(batch)} bytes; the topic's limit is {route.bytes_max}"

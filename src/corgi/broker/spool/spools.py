@@ -140,7 +140,7 @@ class Spools(Service):
             raise CorgiError("unsettled", f"topic {topic} is not known to have availability=available on this node")
         if found.settings.is_frozen:  # other writes are refused when they are applied, but this is acknowledged before
             raise CorgiError("topic-frozen")
-        check_writable(route, batch, client=client, placed=placed)
+        check_writable(route, batch, placed=placed)
         if route.check_size is not None and not is_resend(self._host.groups[route.group], topic, partition, batch):
             check_capacity(route, batch)
         return route.group

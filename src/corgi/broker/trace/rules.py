@@ -25,10 +25,6 @@ def may_find(check: Check, request: r.FindMessages, _payload: memoryview) -> Non
         check.group(Operation.DESCRIBE, request.finished_by)
 
 
-def visible_together(check: Check, reply: r.FindTogetherReply) -> r.FindTogetherReply:
-    return replace(reply, places=tuple([place for place in reply.places if check.sees(place[0])]))
-
-
 def visible_timers(check: Check, reply: r.FindMessagesReply) -> r.FindMessagesReply:
     return replace(reply, timers=tuple([_visible_events(check, trace) for trace in reply.timers]))
 

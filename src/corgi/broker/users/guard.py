@@ -38,9 +38,6 @@ class Port(ClientSession, Protocol):
     def remote(self) -> str: ...
 
     @property
-    def protocol_version(self) -> int: ...
-
-    @property
     def certificate(self) -> str:
         """The name in the client's verified certificate, or an empty string."""
         ...
@@ -96,10 +93,6 @@ class Guard:
         self._requests = 0
         self._restore: dict[int, Callable[[Any, Sequence[Buffer]], Filtered]] = {}  # by correlation id
         self._cleared: Message | None = None  # a request that has been checked, and is dispatched again
-
-    @property
-    def protocol_version(self) -> int:
-        return self._port.protocol_version
 
     # -- requests ------------------------------------------------------------------------------------------------------
 

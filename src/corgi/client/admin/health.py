@@ -62,7 +62,7 @@ async def check_health(mq: Cluster, *, links_s: float = LINKS_S) -> dict[str, An
     """Query all nodes and return the report of ``survey``. Wait up to ``links_s`` for connections to them."""
     nodes = await linked_nodes(mq, links_s)
     replies = await mq.status()
-    known = survey_level(nodes, replies)["level"] >= levels.REPLICA_SETS
+    known = survey_level(nodes, replies)["level"] >= levels.SERVED
     if not (known and _meta_has_majority(replies)):
         return survey(mq.cluster, nodes, replies)
     plan = await _plan(mq)
@@ -95,6 +95,8 @@ def survey(
     noted = min((row["noted"] for row in level["nodes"]), default=levels.FIRST)
     if level["level"] == levels.FIRST < noted:  # a new cluster, or a node with a new disk that has applied nothing yet
         problems.append(Finding("starting", f"the cluster is starting: feature level {noted} is being activated"))
+    elif level["level"] < levels.SERVED < level["known"] - 1:  # Until level 11: 0.9.0 and 0.10.0 serve at any level
+        problems.append(Finding("starting", levels.not_served().message))
     problems += [
         Finding(
             "replicas-diverged",
@@ -137,7 +139,7 @@ def survey(
 
 
 def survey_level(nodes: Sequence[NodeDescription], replies: Sequence[StatusReply]) -> dict[str, Any]:
-    """Combine the levels that the nodes report. Release 0.1.0 reports none and counts as level 1."""
+    """Combine the levels that the nodes report."""
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
 
     def gauge(node: int, name: str = "") -> int:

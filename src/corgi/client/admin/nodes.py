@@ -407,9 +407,9 @@ def digest_of(word: str) -> str:
 
 
 def _has_started(reply: StatusReply, groups: int) -> bool:
-    """Return whether a node knows this many Paxos groups, and that all have reached the cluster's feature level."""
+    """Return whether a node knows this many Paxos groups, and that all of them serve."""
     known = reply.counters.get("groups_ordinary", 0)
-    return known >= groups and reply.counters.get("feature_level", 0) >= levels.ADDED_GROUPS
+    return known >= groups and reply.counters.get("feature_level", 0) >= levels.SERVED
 
 
 def _node(number: int) -> NodeId:

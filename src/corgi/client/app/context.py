@@ -160,8 +160,8 @@ class Context:
             returns: The type of the value. By default, the annotation of `work`.
 
         Raises:
-            CorgiError: `invalid-step`, `too-many-steps`, `record-too-large` or `codec`, which are final unless caught,
-                or `unsupported-version`. An exception of `work` passes, and nothing is stored.
+            CorgiError: `invalid-step`, `too-many-steps`, `record-too-large` or `codec`, which are final unless caught.
+                An exception of `work` passes, and nothing is stored.
         """
 
         async def run() -> Any:

@@ -42,7 +42,7 @@ async def ensure_queue(mq: Corgi, topic: str, **settings: Any) -> TopicDescripti
 
 
 async def ensure_task_queue(mq: Corgi, topic: str, **settings: Any) -> TopicDescription:
-    """Like `ensure_queue`. A new queue also gets end notices, if the cluster and the user's rights allow that."""
+    """Like `ensure_queue`. A new queue also gets end notices, if the user's rights allow that."""
     try:
         return await mq.topics.describe(topic)
     except CorgiError as error:

@@ -11,7 +11,7 @@ The disk preserves the order of ``persist`` calls, so a durable promise implies 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from corgi.base.command import Buffer
 from corgi.base.errors import InvariantError, check
@@ -77,7 +77,6 @@ class Acceptor:
         self.chunk_bytes = PROMISE_CHUNK_BYTES  # value bytes per Promise chunk; a larger value is sent alone
         self._answered_until = 0.0  # when the last Promise sent will have arrived, for a peer that reports nothing
         self._sent_at: dict[NodeId, float] = {}  # when each proposer was last sent a Promise with values
-        self._queued: dict[NodeId, Callable[[], bool]] = {}  # whether that Promise has yet to leave for an older peer
 
     def promise(self, ballot: Ballot, prefix: Slot) -> None:
         """Promise ``ballot``, which exceeds all earlier ones. ``Replica.durable`` replies once it is on disk."""
@@ -135,7 +134,7 @@ class Acceptor:
         the answers to repeated requests would queue faster than a slow link carries them, and all arrive too late.
         """
         to = ballot_node(ballot)
-        if self._is_on_the_way(to) or (to in self._queued and self._queued[to]()):
+        if self._is_on_the_way(to):
             return
         entries: list[tuple[Slot, Ballot, int]] = []
         values: list[Buffer] = []
@@ -163,7 +162,6 @@ class Acceptor:
         self.host.send(to, last, b"".join(values))
         if reported >= self.host.small_bytes:
             self._sent_at[to] = self.host.now()
-            self._queued[to] = self.host.watch_output(to)
 
     def _is_on_the_way(self, to: NodeId) -> bool:
         return to in self._sent_at and not self.host.is_answered(to, self._sent_at[to])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
 
 from corgi.base.command import Buffer
@@ -47,10 +46,6 @@ class Host(Protocol):
 
     def has_arrived(self, peer: NodeId, at: float) -> bool:
         """Return False while something that the peer had to send at this time may be on the way."""
-        ...
-
-    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
-        """Return a function that tells whether earlier output is still queued for a peer that reports no counts."""
         ...
 
     def window(self, node: NodeId) -> Window:

@@ -24,7 +24,7 @@ from corgi.server.machine_files import Site
 from corgi.server.provisioning import certify_cluster
 from corgi.server.runtime import platform
 from corgi.wire.frame import encode_frame
-from corgi.wire.messages import Hello
+from corgi.wire.messages import NATIVE_VERSION, Hello
 from corgi.wire.tls.contexts import dialling_context
 
 BURST_S = 90.0
@@ -123,7 +123,7 @@ class _Handshake:
             while data := await reader.read(65536):
                 self._incoming.write(data)
                 if self._step():
-                    self._session.write(encode_frame(1, Hello(1, 1), 1, 0))
+                    self._session.write(encode_frame(1, Hello(NATIVE_VERSION, NATIVE_VERSION), 1, 0))
                     writer.write(self.output())
                     return
                 writer.write(self.output())

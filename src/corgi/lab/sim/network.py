@@ -15,7 +15,6 @@ Messages travel as objects and payloads as bytes. Neither may be mutated.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from math import log
 
@@ -168,13 +167,6 @@ class SimNetwork:
         if bytes_per_s < float("inf"):
             end.seen = max(end.seen, entered - int(max(end.arrival - self.world.now, 0.0) * bytes_per_s))
         return max(end.seen, end.received)
-
-    def watch_output(self, source: NodeId, peer: NodeId) -> Callable[[], bool]:
-        """Return a function that tells whether anything sent to the peer before this call is still queued."""
-        if (connection := self._connections.get(_pair(source, peer))) is None:
-            return lambda: False
-        free_at = connection.ends[peer].free_at
-        return lambda: self.world.now < free_at and not connection.broken
 
     def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None:
         """Send a heartbeat or gossip on their separate connection."""

@@ -98,8 +98,6 @@ class Links(Protocol):
 
     def send(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None: ...
 
-    def watch_output(self, source: NodeId, peer: NodeId) -> Callable[[], bool]: ...
-
     def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None: ...
 
     def cut(self, one: NodeId, other: NodeId) -> None: ...
@@ -538,9 +536,6 @@ class _Port:
         if type(message) is Accepted:  # votes bypass flow control
             self._process.check_sent(peer, message, payload)
         self._network.send(self._process, peer, message, payload)
-
-    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
-        return self._network.watch_output(self._process.id, peer)
 
     def beat(self, peer: NodeId, message: Message) -> None:
         assert isinstance(message, Heartbeat | Gossip)

@@ -137,10 +137,6 @@ class ClientPort:
     # Called by the broker
 
     @property
-    def protocol_version(self) -> int:
-        return self.session.version
-
-    @property
     def certificate(self) -> str:
         """The name in the client's verified certificate, or "" if it presented none."""
         return self._connection.certificate

@@ -138,13 +138,6 @@ class Peers:
         else:
             end.put(message, payload)
 
-    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
-        """Return a function that tells whether anything sent to the peer before this call is still queued."""
-        if (end := self._data.get(peer)) is None:
-            return lambda: False
-        position = end.connection.sent() + end.connection.waiting()
-        return lambda: self._data.get(peer) is end and end.connection.sent() < position
-
     def beat(self, peer: NodeId, message: Message) -> None:
         """Queue a message on the heartbeat link, or drop it if the link is down."""
         end = self._beat.get(peer)

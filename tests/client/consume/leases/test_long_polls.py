@@ -7,18 +7,8 @@ import asyncio
 import pytest
 
 import corgi
-from corgi.base import levels
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture(params=["request", "lender"])
-def either_path(request, monkeypatch):
-    if request.param == "lender":
-        monkeypatch.setattr(levels, "POLL_ATTEMPTS", levels.NEWEST + 1)
-
-
-both_paths = pytest.mark.usefixtures("either_path")
 
 
 async def fill(mq, topic, keys, partitions=1):
@@ -50,7 +40,6 @@ async def test_a_burst_in_several_partitions_costs_no_attempt(mq, name):
     assert values(leased) == [(number, 1) for number in range(8)]
 
 
-@both_paths
 async def test_the_expiry_of_the_last_lease_dead_letters_without_another_poll(mq, name):
     await fill(mq, name, "a")
     for attempt in (1, 2):
@@ -59,7 +48,6 @@ async def test_the_expiry_of_the_last_lease_dead_letters_without_another_poll(mq
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
-@both_paths
 async def test_an_empty_poll_waits_and_creates_its_consumer_group(virtual_cluster, mq, name):
     await fill(mq, name, "", partitions=3)
     began = virtual_cluster.now
@@ -69,7 +57,6 @@ async def test_an_empty_poll_waits_and_creates_its_consumer_group(virtual_cluste
 
 
 @pytest.mark.virtual_cluster(nodes=3)
-@both_paths
 async def test_a_waiting_poll_survives_a_failover(virtual_cluster, mq, name):
     await fill(mq, name, "")
     waiting = asyncio.create_task(mq.leases.receive(name, group="g", wait="60s"))
@@ -81,7 +68,6 @@ async def test_a_waiting_poll_survives_a_failover(virtual_cluster, mq, name):
 
 @pytest.mark.virtual_cluster(nodes=3)
 @pytest.mark.parametrize("partitions", [1, 4])
-@both_paths
 async def test_an_outage_does_not_look_like_an_empty_queue(virtual_cluster, mq, name, partitions):
     await fill(mq, name, "", partitions)
     for node in (1, 2):
@@ -91,7 +77,6 @@ async def test_an_outage_does_not_look_like_an_empty_queue(virtual_cluster, mq, 
     assert raised.value.code in ("no-quorum", "timeout")
 
 
-@both_paths
 async def test_a_partition_that_does_not_answer_does_not_block_the_others(virtual_cluster, mq, name, monkeypatch):
     await fill(mq, name, "abcdefgh", partitions=2)
     requests = mq._shell.core.queue_workers._requests

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from corgi.base import flows, job_results, levels
+from corgi.base import flows, job_results
 from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind
 from corgi.base.job_results import State
@@ -328,8 +328,6 @@ class Flow:
         try:
             await self._updates.update(self._job, self._journal, entries, awaits)
         except CorgiError as error:
-            if error.code == "unsupported-version":
-                raise levels.not_active("steps", levels.FLOWS) from error
             if error.code in ("too-many-steps", "record-lost"):
                 raise StepError.of(error) from None
             if error.code == "job-over":  # the function must not mistake this for a failed step, and compensate it

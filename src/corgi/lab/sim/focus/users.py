@@ -33,7 +33,7 @@ from corgi.lab.sim.cluster import ClusterOptions
 from corgi.lab.sim.faults import Faults
 from corgi.lab.sim.focus.scenario import Scenario
 from corgi.lab.sim.process import Process
-from corgi.wire.messages import NATIVE_VERSION, CreateTopic, WireMessage
+from corgi.wire.messages import CreateTopic, WireMessage
 from corgi.wire.user_messages import TOKEN, ChangeUsers, ChangeUsersReply, Login
 
 ENDINGS = ("revoke", "revoke-token", "remove-user", "expiry", "never")
@@ -53,7 +53,6 @@ class _Port:
     remote = "probe:1"
     certificate = ""
     certificate_times = CertificateTimes()
-    protocol_version = NATIVE_VERSION
 
     def __init__(self) -> None:
         self.closed = self.retryable = False

@@ -1,0 +1,39 @@
+"""The programs of releases before 0.9.0 show their users the remedy when a node refuses them."""
+
+import pytest
+from release_sources import OUTDATED, RELEASES, run_program, source_of
+
+from corgi.testing.embedded import Broker
+from corgi.wire.session import OUTDATED_CLIENT
+from effort import CAMPAIGN
+
+pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
+
+CLIENT = """
+import asyncio, sys
+import corgi
+
+async def main():
+    async with corgi.connect(sys.argv[1]):
+        pass
+
+asyncio.run(main())
+"""
+WITH_GATEWAY = OUTDATED[2:]
+
+
+@pytest.mark.parametrize("release", OUTDATED if CAMPAIGN else [OUTDATED[0], OUTDATED[-1]])
+async def test_outdated_sdk_is_refused(tmp_path, caplog, release):
+    async with Broker() as broker:
+        done = await run_program(source_of(RELEASES[release][0], tmp_path), "-c", CLIENT, broker.servers)
+    assert OUTDATED_CLIENT in done.stderr
+    assert OUTDATED_CLIENT in caplog.text
+
+
+@pytest.mark.parametrize("release", WITH_GATEWAY if CAMPAIGN else WITH_GATEWAY[-1:])
+async def test_outdated_gateway_is_refused(tmp_path, release):
+    source = source_of(RELEASES[release][0], tmp_path)
+    async with Broker() as broker:
+        command = "-m", "corgi", "gateway", "--cluster", broker.servers, "--listen", "127.0.0.1:0"
+        done = await run_program(source, *command, timeout_s=20)
+    assert OUTDATED_CLIENT in done.stderr
