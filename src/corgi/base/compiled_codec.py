@@ -5,7 +5,7 @@ So the codec is imported under empty placeholders for its parent packages, which
 uses aiokafka itself imports the real packages as usual.
 
 The module is private to aiokafka, so any release may move or change it. If it is missing, or encodes or decodes a
-sample differently, ``base/python_codec`` takes its place, with a warning.
+sample differently, this import fails.
 """
 
 from __future__ import annotations
@@ -15,11 +15,9 @@ import importlib.machinery
 import importlib.util
 import sys
 import types
-import warnings
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol, cast
 
-from corgi.base import python_codec
 from corgi.base.batch import MAGIC
 from corgi.base.command import Buffer
 
@@ -28,6 +26,14 @@ if TYPE_CHECKING:
 
 _NAME = "aiokafka.record._crecords.default_records"
 _ERRORS = "aiokafka.errors"
+_SAMPLE_RECORDS: list[tuple[int, int, bytes | None, bytes | None, list[tuple[str, bytes | None]]]] = [
+    (0, 2_000, b"key", None, [("name", b"value"), ("empty", None)]),
+    (1, 1_000, None, b"v", []),
+]
+_SAMPLE_BATCH = bytes.fromhex(
+    "000000000000000000000056ffffffff0279a9f66b00000000000100000000000007d000000000000007d0000000000000"
+    "00070008000000090000000236000000066b65790104086e616d650a76616c75650a656d707479011000cf0f0201027600"
+)
 
 
 class DecodedRecord(Protocol):
@@ -106,32 +112,28 @@ class _SharedErrors:
         """Do nothing: the module has been executed already."""
 
 
-def _choose() -> _Codec:
-    fallback = cast("_Codec", python_codec)
+def _load_checked() -> _Codec:
+    remedy = "Install another version of aiokafka, or upgrade Corgi."
     try:
-        compiled = _load()
-        if _round_trip(compiled) == _round_trip(fallback):
-            return compiled
-        problem = "it gives unexpected results"
-    except Exception as error:  # noqa: BLE001 - a changed module can fail in any way
-        problem = f"{type(error).__name__}: {error}"
-    text = f"Corgi uses a much slower record codec, because that of aiokafka is unusable ({problem}). "
-    warnings.warn(text + "Install another version of aiokafka, or upgrade Corgi.", RuntimeWarning, stacklevel=1)
-    return fallback
+        codec = _load()
+        is_usable = _handles_sample(codec)
+    except Exception as error:  # a changed module can fail in any way
+        raise ImportError(f"aiokafka's record codec is unusable ({type(error).__name__}: {error}). {remedy}") from error
+    if not is_usable:
+        raise ImportError(f"aiokafka's record codec gives unexpected results. {remedy}")
+    return codec
 
 
-def _round_trip(codec: _Codec) -> object:
-    """Use every part of the interface on a small sample, and return the results."""
+def _handles_sample(codec: _Codec) -> bool:
+    """Use every part of the interface on a small sample, and return whether the results are right."""
     builder = codec.DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 100)
-    refused = [
-        builder.append(0, 2_000, b"key", None, [("name", b"value"), ("empty", None)]) is None,
-        builder.append(1, 1_000, None, b"v", []) is None,
-        builder.append(2, 3_000, None, bytes(100), []) is None,
-    ]
+    refused = [builder.append(*record) is None for record in (*_SAMPLE_RECORDS, (2, 3_000, None, bytes(100), []))]
     builder.set_producer_state(7, 8, 9)
     size, batch = builder.size(), builder.build()
     records = [(r.offset, r.timestamp, r.key, r.value, r.headers) for r in codec.DefaultRecordBatch(memoryview(batch))]
-    return refused, size, type(batch), batch, records, issubclass(codec.CorruptRecordException, Exception)
+    expected = [False, False, True], len(_SAMPLE_BATCH), bytearray, _SAMPLE_BATCH, _SAMPLE_RECORDS
+    is_right = (refused, size, type(batch), bytes(batch), records) == expected
+    return is_right and issubclass(codec.CorruptRecordException, Exception)
 
 
 def _load() -> _Codec:
@@ -160,7 +162,7 @@ def _load_between_stand_ins(folder: str) -> _Codec:
             del sys.modules[name]
 
 
-_codec = _choose()
+_codec = _load_checked()
 decoder = _codec.DefaultRecordBatch
 encoder = _codec.DefaultRecordBatchBuilder
 CorruptRecordError = _codec.CorruptRecordException
