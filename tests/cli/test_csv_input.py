@@ -62,6 +62,24 @@ def test_an_ambiguous_file_is_refused_with_the_cause(content: str, column: str, 
         keys(content, column)
 
 
+@pytest.mark.parametrize(
+    ("content", "column", "named"),
+    [
+        ("user,amount\nu1,10\n```", "user", "line 3 is not a row of the table: '```'"),
+        ("user\nu1\n```", "user", "line 3 is not a row of the table: '```'"),
+        ("```csv\nu1,10", "1", "line 1 is not a row of the table: '```csv'"),
+        ("u1,10\nu2,20\n(2 rows)", "1", "line 3 is not a row of the table: '.2 rows.'"),
+    ],
+)
+def test_a_line_that_is_no_row_is_named(content: str, column: str, named: str) -> None:
+    with pytest.raises(CorgiError, match=named):
+        keys(content, column)
+
+
+def test_short_rows_and_single_columns_are_rows() -> None:
+    assert keys("user,amount,note\nu1,10\nu2,", "user") == keys("user\nu1\nu2", "user") == [b"u1", b"u2"]
+
+
 def test_quotes_and_an_explicit_separator_keep_a_key_as_it_is() -> None:
     assert keys('" u;1 ",10', "1") == [b" u;1 "]
     assert keys("u;1,10", "1", ",") == [b"u;1"]

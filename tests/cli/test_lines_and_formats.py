@@ -16,7 +16,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX
 from corgi.cli.input_csv import CsvFormat
-from corgi.cli.input_files import CHUNK_BYTES
+from corgi.cli.input_files import CHUNK_BYTES, _peek, check_encoding
 from corgi.cli.input_lines import Record, key_reader, read_chunks
 from corgi.cli.message_format import PLACEHOLDERS, as_json, compile_format, harmless, iso
 
@@ -93,13 +93,55 @@ TEXT = "one, \u00fc\ntwo\n\nthree"
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress, cramjam.zstd.compress])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_encoding_and_line_endings_do_not_change_the_result(
     tmp_path: Path, encoding: str, end: str, pack: Callable[[bytes], Buffer]
 ) -> None:
     path = tmp_path / "lines"
     path.write_bytes(bytes(pack(TEXT.replace("\n", end).encode(encoding))))
     assert lines(path) == ["one, \u00fc".encode(), b"two", b"three"]
+
+
+@pytest.mark.parametrize(
+    ("written", "given"),
+    [("utf-16-le", "utf-16-le"), ("utf-16-be", "UTF-16BE"), ("cp1252", "cp1252"), ("utf-16", "cp1252")],
+)
+def test_given_encoding_applies_without_a_mark(tmp_path: Path, written: str, given: str) -> None:
+    path = tmp_path / "lines"
+    path.write_bytes(gzip.compress("\u00fc\ntwo\n".encode(written)))
+    assert [line for chunk in read_chunks(str(path), encoding=given) for line in chunk] == ["\u00fc".encode(), b"two"]
+
+
+def test_text_of_another_encoding_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "lines"
+    path.write_bytes(b"\xfc\n")
+    with pytest.raises(CorgiError, match="not valid utf-8"):
+        list(read_chunks(str(path), encoding="utf-8"))
+
+
+@pytest.mark.parametrize("name", ["nonsense", "hex", "", "a\0"])
+def test_unknown_encoding_is_refused(name: str) -> None:
+    with pytest.raises(CorgiError, match="not a text encoding"):
+        check_encoding(name)
+
+
+@pytest.mark.parametrize("content", [b"\x01\x00\x02\x00\x03\x00\x04\x00", b"\x00a\x00b", b"\x00\x00\x00a"])
+def test_encoding_is_never_guessed(tmp_path: Path, content: bytes) -> None:
+    path = tmp_path / "bytes.gz"  # nor is the compression guessed from the name
+    path.write_bytes(content)
+    assert lines(path) == [content]
+
+
+def test_utf8_mark_is_removed_from_any_bytes(tmp_path: Path) -> None:
+    path = tmp_path / "bytes"
+    path.write_bytes(b"\xef\xbb\xbfm\xfcller\n")
+    assert lines(path) == [b"m\xfcller"]
+
+
+def test_signature_may_arrive_in_pieces() -> None:
+    packed = lzma.compress(b"one")
+    head, pieces = _peek(bytes([byte]) for byte in packed)
+    assert (head, b"".join(pieces)) == (packed[:6], packed)
 
 
 def test_partial_reads_are_passed_on_at_once() -> None:
@@ -173,6 +215,8 @@ BROKEN = {
     "bzip2": bz2.compress(b"x" * 1000)[:20],
     "xz": lzma.compress(b"x" * 1000)[:40],
     "zstd": bytes(cramjam.zstd.compress(os.urandom(1000)))[:500],
+    "corrupt gzip": gzip.compress(b"x" * 1000)[:10] + b"\xff" * 30,
+    "corrupt zstd": b"\x28\xb5\x2f\xfd" + b"\xff" * 30,
     "utf-16": "abc\n".encode("utf-16")[:-1],
     "a surrogate": b"\xff\xfe\x00\xd8a\x00",
 }

@@ -17,6 +17,7 @@ from corgi.base.limits import LARGE_BATCH_BYTES_MAX
 SEPARATORS = ",;\t|"  # tried in this order
 HEADER_LINES = 50  # the header must be among these first lines
 _DECLARATION = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's optional first line
+_FENCE = "```"  # of a Markdown code block
 _BOM = "\ufeff"  # in the middle of concatenated files
 
 
@@ -182,6 +183,8 @@ class ColumnKeys:
             self._check_separator(number, fields)
         if self._index >= len(fields):
             raise line_error(number, f"has {len(fields)} columns, the key would be column {self._index + 1}")
+        if len(fields) == 1 and (self._width > 1 or text.startswith(_FENCE)):
+            raise line_error(number, f"is not a row of the table: {text[:60]!r}")
         key = fields[self._index].text
         if self._header and key == self._header[self._index] and [one.text for one in fields] == self._header:
             return None  # the header of a further, concatenated file

@@ -1,56 +1,56 @@
 """Input from files and stdin, decompressed and converted to UTF-8.
 
-Bytes that are not text in a recognized encoding pass through unchanged. Input is streamed as it arrives.
+Only a byte order mark or a given encoding causes a conversion; other bytes pass unchanged. Input is streamed as it
+arrives.
 """
 
 from __future__ import annotations
 
-import bz2
 import codecs
-import gzip
 import io
-import lzma
-import shutil
-import tempfile
-import zlib
 from collections.abc import Callable, Iterator
 from itertools import chain
-from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
 from corgi.base.errors import CorgiError
+from corgi.base.text import marked_encoding
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 CHUNK_BYTES = 64 * 1024
 STDIN = ("-", "/dev/stdin")  # the default, and the name that main.py substitutes for "-"
-_BOMS = {  # longest first: the UTF-32 LE mark starts with the UTF-16 LE mark
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF8: "",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
-_GUESS_BYTES = 64  # examined to detect UTF-16 without a byte order mark
+_HEAD_BYTES = 6  # the longest signature or byte order mark
 
 
-def open_source(path: str) -> io.BufferedReader:
-    """Open a file, or stdin for "-". Opening and reading both raise CorgiError "invalid-argument"."""
+def open_source(path: str, encoding: str | None = None) -> io.BufferedReader:
+    """Open a file, or stdin for "-". Opening and reading both raise CorgiError "invalid-argument".
+
+    ``encoding`` is that of input without a byte order mark.
+    """
     try:
         raw = io.FileIO(0, closefd=False) if path in STDIN else io.FileIO(path)
     except OSError as error:
         raise unreadable(path, error) from None
-    return io.BufferedReader(
-        _ChunkReader(_with_file_errors(path, _as_utf8(_unpacked(_read_chunks(raw)))), raw), CHUNK_BYTES
-    )
+    return io.BufferedReader(_ChunkReader(_converted(path, raw, encoding), raw), CHUNK_BYTES)
+
+
+def check_encoding(name: str | None) -> None:
+    """Raise CorgiError "invalid-argument" unless Python has a text encoding of this name."""
+    if name is None:
+        return
+    try:
+        "".encode(name)
+    except (LookupError, ValueError):
+        hint = "use a name such as utf-16-le, cp1252 or latin-1"
+        raise CorgiError("invalid-argument", f"--encoding {name!r} is not a text encoding", hint=hint) from None
 
 
 def unreadable(path: str, error: Exception) -> CorgiError:
     """Build the error for a file that cannot be read."""
     why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     if isinstance(error, UnicodeError):
-        why = f"it starts as {getattr(error, 'encoding', 'text')} but contains invalid data"
+        why = f"it is not valid {getattr(error, 'encoding', 'text')} ({getattr(error, 'reason', error)})"
     name = "stdin" if path in STDIN else f"the file {path!r}"
     return CorgiError("invalid-argument", f"{name} cannot be read: {why}", hint="check the path and the file")
 
@@ -84,11 +84,22 @@ class _ChunkReader(io.RawIOBase):
         super().close()
 
 
-def _with_file_errors(path: str, pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Convert read and decode errors into errors that name the file."""
+def _converted(path: str, raw: io.FileIO, encoding: str | None) -> Iterator[bytes]:
+    from xopen import xopen
+
     try:
-        yield from pieces
-    except (OSError, EOFError, UnicodeError, ValueError, zlib.error, lzma.LZMAError) as error:
+        _, pieces = _peek(_read_chunks(raw))
+        # This stream has no name, so only its content decides whether it is compressed.
+        with xopen(io.BufferedReader(_ChunkReader(pieces), CHUNK_BYTES), "rb", threads=0) as stream:
+            head, pieces = _peek(_read_chunks(stream))
+            marked = marked_encoding(head)
+            if (encoding := marked or encoding) is None:
+                yield from pieces
+                return
+            errors = "surrogateescape" if marked == "utf-8-sig" else "strict"  # only that mark is removed
+            for text in codecs.iterdecode(pieces, encoding, errors):
+                yield text.encode(errors=errors)
+    except Exception as error:  # noqa: BLE001 - each of xopen's decompressors has its own errors
         raise unreadable(path, error) from None
 
 
@@ -99,74 +110,9 @@ def _read_chunks(stream: io.RawIOBase | io.BufferedIOBase | IO[bytes]) -> Iterat
         yield piece
 
 
-def _peek(pieces: Iterator[bytes], marks: tuple[bytes, ...]) -> tuple[bytes, Iterator[bytes]]:
-    """Read enough to recognize one of the signatures ``marks``. Return that head and all the chunks."""
+def _peek(pieces: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+    """Return a first chunk that splits no signature, and all the chunks. A short first line is not held back."""
     head = b""
-    while any(mark.startswith(head) and len(head) < len(mark) for mark in marks):
-        piece = next(pieces, None)
-        if piece is None:
-            break
+    while len(head) < _HEAD_BYTES and b"\n" not in head and (piece := next(pieces, b"")):
         head += piece
-    return head, chain([head] if head else [], pieces)
-
-
-def _unpacked(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    head, pieces = _peek(pieces, tuple(_PACKED))
-    opener = next((opener for mark, opener in _PACKED.items() if head.startswith(mark)), None)
-    if opener is None:
-        yield from pieces
-        return
-    with opener(io.BufferedReader(_ChunkReader(pieces), CHUNK_BYTES)) as stream:
-        yield from _read_chunks(stream)
-
-
-def _open_zstd(packed: io.BufferedReader) -> IO[bytes]:
-    """Decompress through temporary files, because the library accepts only whole frames."""
-    import cramjam
-
-    with tempfile.TemporaryDirectory(prefix="corgi-") as folder:
-        source, plain = Path(folder, "packed"), Path(folder, "plain")
-        with source.open("wb") as file:
-            shutil.copyfileobj(packed, file)
-        plain.touch()
-        try:
-            cramjam.zstd.decompress_into(cramjam.File(str(source)), cramjam.File(str(plain)))
-        except cramjam.DecompressionError as error:
-            raise ValueError(f"it is corrupt or truncated ({error})") from None
-        return plain.open("rb")  # stays readable after the folder is removed
-
-
-_PACKED: dict[bytes, Callable[[io.BufferedReader], IO[bytes]]] = {
-    b"\x1f\x8b": lambda packed: cast("IO[bytes]", gzip.GzipFile(fileobj=packed)),
-    b"BZh": lambda packed: cast("IO[bytes]", bz2.BZ2File(packed)),
-    b"\xfd7zXZ\x00": lambda packed: cast("IO[bytes]", lzma.LZMAFile(packed)),  # noqa: SIM115 - the caller closes it
-    b"\x28\xb5\x2f\xfd": _open_zstd,
-}
-
-
-def _as_utf8(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    head, pieces = _peek(pieces, tuple(_BOMS))
-    mark = next((mark for mark in _BOMS if head.startswith(mark)), b"")
-    encoding = _BOMS[mark] if mark else _guess(head)
-    first = next(pieces, b"")[len(mark) :]
-    if not encoding:
-        if first:
-            yield first
-        yield from pieces
-        return
-    decoder = codecs.getincrementaldecoder(encoding)()
-    for piece in chain([first], pieces):
-        if text := decoder.decode(piece):
-            yield text.encode()
-    decoder.decode(b"", final=True)
-
-
-def _guess(head: bytes) -> str:
-    """Detect UTF-16 without a byte order mark: in Latin text, every other byte is zero."""
-    head = head[:_GUESS_BYTES]
-    even, odd = head[::2], head[1::2]
-    if len(head) < 4:
-        return ""
-    if not any(odd) and all(even):
-        return "utf-16-le"
-    return "utf-16-be" if not any(even) and all(odd) else ""
+    return head, chain([head], pieces)

@@ -14,7 +14,7 @@ Record = tuple[bytes | None, bytes]  # key, value
 KeyOf = Callable[[bytes], Record | None]
 
 
-def read_chunks(path: str, *, csv: CsvFormat | None = None) -> Iterator[list[bytes]]:
+def read_chunks(path: str, *, csv: CsvFormat | None = None, encoding: str | None = None) -> Iterator[list[bytes]]:
     """Yield the lines of a file (``-`` for stdin) as they arrive, including empty ones, without line endings.
 
     LF, CRLF and CR line endings are accepted. If ``csv`` is given, a line break inside quotes becomes
@@ -23,15 +23,15 @@ def read_chunks(path: str, *, csv: CsvFormat | None = None) -> Iterator[list[byt
     Raises CorgiError "invalid-argument" for an unreadable file or an unclosed quote, and "record-too-large" for a line
     that exceeds the batch limit.
     """
-    lines = _lines(path)
+    lines = _lines(path, encoding)
     yield from lines if csv is None else join_rows(skip_titles(lines, csv, say), csv)
 
 
-def _lines(path: str) -> Iterator[list[bytes]]:
+def _lines(path: str, encoding: str | None) -> Iterator[list[bytes]]:
     pieces: list[bytes] = []  # of the incomplete line
     size, ended = 0, False  # until an LF is seen, CR may be the line ending
     number = 1  # of the incomplete line
-    with open_source(path) as stream:
+    with open_source(path, encoding) as stream:
         while chunk := stream.read1(CHUNK_BYTES):
             if b"\n" not in chunk and size + len(chunk) <= LARGE_BATCH_BYTES_MAX:
                 pieces.append(chunk)  # joined once, so that a long line takes linear time

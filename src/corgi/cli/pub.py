@@ -19,7 +19,7 @@ from corgi.base.job_headers import check_job_options
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_csv import CsvFormat
-from corgi.cli.input_files import STDIN, unreadable
+from corgi.cli.input_files import STDIN, check_encoding, unreadable
 from corgi.cli.input_lines import KeyOf, key_reader, read_chunks
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import plural, say
@@ -49,6 +49,7 @@ def pub(
     key: str | None = None,
     key_column: str | None = None,
     separator: str | None = None,
+    encoding: str | None = None,
     partition: int | None = None,
     header: Annotated[tuple[str, ...], Parameter(negative=())] = (),
     acks: Acks = "quorum",
@@ -88,16 +89,20 @@ def pub(
     topic
         The topic to publish to.
     file
-        UTF-8 or UTF-16 text, plain or compressed (gzip, bzip2, xz, zstd). "-" is stdin.
+        Plain or compressed (gzip, bzip2, xz, zstd). Text with a byte order mark is converted to UTF-8. "-" is stdin.
     key
         The key of all messages. Messages with the same key stay in order.
     key_column
         The CSV column that holds the key: a name in the header line, which is not published, or a number from 1.
         A name matches in any case. Spaces around an unquoted key, blank rows and repeated headers are dropped.
         Title and comment lines above the header are skipped and reported. Quoted fields may contain line breaks.
+        A later line that is no row, such as a footer without a separator, is an error.
     separator
         With --key-column, the column separator. Default: the comma, semicolon, tab or | of the header line, or a
         comma without a header. Alone, the text between key and value.
+    encoding
+        Convert a file without a byte order mark from this encoding to UTF-8, such as utf-16-le or cp1252.
+        Default: its bytes are published unchanged.
     partition
         Publish all messages to this partition, regardless of their key.
     header
@@ -125,6 +130,7 @@ def pub(
 
         headers = job_headers(headers, priority, expires)
     _check_file_exists(topic, file)
+    check_encoding(encoding)
     key_of = key_reader(key=key, column=key_column, separator=separator)
     if delay is not None:
         from corgi.client.arguments import seconds
@@ -144,7 +150,7 @@ def pub(
 
                 settings = ParsedSettings.of((await mq.topics.describe(topic)).config)
                 check_job_options(topic, settings, priority, expires=expires is not None)
-            await publisher.run(mq, read_chunks(file, csv=csv))
+            await publisher.run(mq, read_chunks(file, csv=csv, encoding=encoding))
 
     if file in STDIN and sys.stdin is not None and sys.stdin.isatty():
         say("type one message per line; press Ctrl-D to finish")

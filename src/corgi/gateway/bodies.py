@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import zlib
 from array import array
@@ -16,6 +15,7 @@ from litestar.types import Scope
 
 from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
+from corgi.base.text import marked_encoding
 from corgi.gateway.limits import BODY_BYTES_MAX, GZIP_MEMBERS_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
 
@@ -29,7 +29,6 @@ _NUMPY_FROM = 20_000  # brackets
 _GZIP = 16 + zlib.MAX_WBITS
 _WINDOW_BITS = {b"gzip": _GZIP, b"x-gzip": _GZIP, b"deflate": zlib.MAX_WBITS}  # by content coding (RFC 9110, 8.4.1)
 _INFLATE_BYTES = 16_384  # of input per step, which bounds what zlib copies at the end of a member
-_BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 class GatewayRequest(Request[Any, Any, Any]):
@@ -119,10 +118,10 @@ def protect_slashes(scope: Scope) -> None:
 
 def plain_json(body: bytes) -> bytes:
     """Return JSON as UTF-8 without a byte order mark. Raises CorgiError "invalid-argument" or "request-too-large"."""
-    if not body.startswith(_BYTE_ORDER_MARKS):
+    if (encoding := marked_encoding(body)) is None:
         return body
     try:
-        body = body.decode("utf-8-sig" if body.startswith(codecs.BOM_UTF8) else "utf-16").encode()
+        body = body.decode(encoding).encode()
     except UnicodeDecodeError as error:
         raise CorgiError("invalid-argument", f"the body is invalid: {error}") from None
     if len(body) > BODY_BYTES_MAX:

@@ -6,7 +6,6 @@ listener on a reachable address must be allowed explicitly.
 
 from __future__ import annotations
 
-import codecs
 import difflib
 import tomllib
 from collections.abc import Mapping
@@ -37,6 +36,7 @@ from corgi.base.limits import (
 )
 from corgi.base.node_names import NAME_MAX
 from corgi.base.objects import LOCATION_PATTERN
+from corgi.base.text import text_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.server.config_keys import CLUSTER_ID_PATTERN, describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
@@ -379,12 +379,6 @@ def check(values: Mapping[str, Any]) -> ServerConfig:
         raise _refuse(error.message, hint=error.hint) from None
     _check_file_users(config, states_mode="authentication" in values)
     return config
-
-
-def text_of(content: bytes) -> str:
-    """Decode a file as UTF-8, or as UTF-16 if it has a byte order mark. Raises UnicodeDecodeError."""
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if wide else "utf-8-sig")
 
 
 def _read_file(path: Path) -> dict[str, Any]:

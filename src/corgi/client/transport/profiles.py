@@ -6,13 +6,13 @@ addresses. Relative paths start at the folder of the file.
 
 from __future__ import annotations
 
-import codecs
 import os
 import tomllib
 from pathlib import Path
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.base.text import text_of
 
 Settings = dict[str, str]  # by the keys of a profile; "tls" is "true" or "false"
 
@@ -109,10 +109,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 def _text(path: Path) -> str:
     try:
-        content = path.read_bytes()
-        return content.decode(
-            "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-        )
+        return text_of(path.read_bytes())
     except (OSError, ValueError) as error:
         raise _invalid(f"{path} cannot be read: {getattr(error, 'strerror', None) or 'it is not text'}") from None
 
