@@ -5,7 +5,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from tools.manual.markdown import anchor
 from tools.manual.pages import SECTION
+from tools.manual.site import stage
 
 import corgi
 from corgi.base.compression import CODECS
@@ -24,6 +26,7 @@ from corgi.server.metric_catalog import METRICS
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 MANUAL = [ROOT / "README.md", *(page for page in sorted(DOCS.rglob("*.md")) if page.parent.name != "adr")]
+SITE_WORDS_MAX = 220_000
 LEVEL_OR_RELEASE = re.compile(
     r"""
     \blevels?\ (?:to\ )?\d+
@@ -61,6 +64,25 @@ def test_the_table_of_pages_lists_every_page() -> None:
     rows = "\n".join(line for line in prose(page).splitlines() if line.startswith("| "))
     listed = {page.parent / path for path in re.findall(r"\]\(([\w/-]+\.md)\)", rows)}
     assert not {*MANUAL[1:]} - listed - {DOCS / "index.md"}
+
+
+def test_the_site_is_short_and_has_no_decision_record(tmp_path: Path) -> None:
+    stage(tmp_path)
+    staged = tmp_path / "docs"
+    assert {page.relative_to(staged) for page in staged.rglob("*.md")} == {
+        page.relative_to(DOCS) for page in MANUAL[1:]
+    }
+    assert sum(len(page.read_bytes().split()) for page in staged.rglob("*.md")) <= SITE_WORDS_MAX
+    assert not [page.name for page in MANUAL[1:] if re.search(r"\]\([./]*adr/", page.read_text(encoding="utf-8"))]
+
+
+def test_each_picture_is_shown_and_loads_nothing() -> None:
+    concepts = "".join(map(prose, (DOCS / "concepts").glob("*.md")))
+    pictures = list((DOCS / "pictures").glob("*.svg"))
+    assert pictures
+    for picture in pictures:
+        assert f"](../pictures/{picture.name})" in concepts
+        assert not re.search(r"href|@import|url\((?!#)", picture.read_text(encoding="utf-8"))
 
 
 def test_the_readme_is_short() -> None:
@@ -109,13 +131,22 @@ def test_every_finding_about_object_storage_is_explained(name: str) -> None:
     assert not [code for code in findings if f"`{code}`" not in read(name)]
 
 
+def assert_links_lead_to_headings(page: Path) -> int:
+    """Check the relative links of a page that the site's build does not see, and return their number."""
+    links = re.findall(r"\]\(([\w./-]+)(?:#([\w-]+))?\)", page.read_text(encoding="utf-8"))
+    for path, fragment in links:
+        headings = re.findall(r"^#+ (.*)", (page.parent / path).read_bytes().decode(errors="replace"), re.MULTILINE)
+        assert not fragment or fragment in map(anchor, headings), f"{page.name}: {path}#{fragment}"
+    return len(links)
+
+
 @pytest.mark.parametrize("name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "RELEASING.md", "SECURITY.md"])
 def test_links_from_outside_the_site_lead_to_a_page_and_heading(name: str) -> None:
-    links = re.findall(r"\]\(([\w./-]+)(?:#([\w-]+))?\)", (ROOT / name).read_text(encoding="utf-8"))
-    assert links
-    for path, anchor in links:
-        headings = re.findall(r"^#+ (.*)", (ROOT / path).read_bytes().decode(errors="replace"), re.MULTILINE)
-        assert not anchor or anchor in [re.sub(r"[^\w -]", "", text).lower().replace(" ", "-") for text in headings]
+    assert assert_links_lead_to_headings(ROOT / name)
+
+
+def test_links_of_decision_records_lead_to_a_page_and_heading() -> None:
+    assert sum(map(assert_links_lead_to_headings, (DOCS / "adr").glob("*.md")))
 
 
 def test_commands_in_the_manual_use_existing_standard_names() -> None:

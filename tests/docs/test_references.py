@@ -40,7 +40,7 @@ def test_every_argument_has_a_description_and_a_readable_default():
 
 def test_shared_argument_is_described_once():
     dead_letters = cli().partition("## corgi dlq\n")[2].partition("\n## ")[0]
-    assert dead_letters.count("| `--kind` |") == 1
+    assert dead_letters.count("with this kind of error") == 1
     assert re.search(r"^Shared options: .*`--kind`", dead_letters.partition("### corgi dlq drop")[2], re.MULTILINE)
 
 

@@ -34,6 +34,7 @@ def test_site_builds_and_indexes_the_standard_terms(site: Path) -> None:
     def text(page: str) -> str:
         return " ".join(f"{item['title']} {item['text']}" for at, item in sections.items() if at.startswith(page))
 
+    assert not [location for location in sections if location.startswith("adr/")]
     assert "mq.users.add" in text("reference/sdk/")
     assert "--token" in text("reference/cli/")
     assert "stop_timeout_ms" in text("reference/configuration/")

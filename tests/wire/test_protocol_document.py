@@ -69,16 +69,15 @@ def rows(text: str) -> list[list[str]]:
 
 
 def described_fields(text: str) -> list[list[str]]:
-    """Return the name, type, default and meaning of each field that a section has in its table or list, or names."""
+    """Return the name, type, default and meaning of each field that a section lists."""
     common = {row[0]: row for row in rows(section("Common fields"))}
-
-    def named(introduction: str) -> list[list[str]]:
-        lines = re.findall(rf"^(?:{introduction}) (.+)\.$", text, re.MULTILINE)
-        return [common[name] for line in lines for name in re.findall(r"`(\w+)`", line)]
-
-    items = re.findall(r"^- `(\w+)` \((.+?)(?:, default (.+?))?\): (.*)$", text, re.MULTILINE)
-    listed = [[cell.replace("|", "\\|") for cell in item] for item in items]
-    return [*named("Starts with|Has only"), *rows(text), *listed, *named("Ends with")]
+    fields = []
+    for item in re.findall(r"^- (`.*)$", text, re.MULTILINE):
+        if own := re.fullmatch(r"`(\w+)` \((.+?)(?:, default (.+?))?\): (.*)", item):
+            fields.append(list(own.groups("")))
+        else:
+            fields += [common[name.strip("`")] for name in item.split(", ")]
+    return fields
 
 
 def told(kind: Any) -> str:
@@ -97,7 +96,7 @@ def told(kind: Any) -> str:
     if origin is tuple:
         return f"({', '.join(told(argument) for argument in arguments)})"
     if origin is types.UnionType:
-        return " \\| ".join(told(argument) for argument in arguments)
+        return " | ".join(told(argument) for argument in arguments)
     if origin is Literal:
         return told(type(arguments[0]))
     if origin is dict:
@@ -185,7 +184,7 @@ def test_documented_limits_match_the_code() -> None:
     assert f"how long to wait, at most {fetch.WAIT_S_MAX / 60:.0f} minutes" in TEXT
     assert f"last {limits.PRODUCER_WINDOW} batches" in TEXT
     assert f"1 to {limits.TOPIC_NAME_MAX} letters" in TEXT
-    assert f"| 1 to {limits.PARTITIONS_MAX} |" in TEXT
+    assert f"`partitions` (int): 1 to {limits.PARTITIONS_MAX}\n" in TEXT
     assert f"about {delivery_limits.POLL_BYTES_MAX >> 20} MiB and {delivery_limits.POLL_BATCHES_MAX} batches" in TEXT
 
 

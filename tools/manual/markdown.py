@@ -4,7 +4,7 @@ import html
 import re
 from collections.abc import Iterable, Sequence
 
-LIST_ITEMS_MAX = 3  # so few definitions are a list, which needs no column titles
+LIST_ITEMS_MAX = 6  # so few definitions are a list, which needs no column titles
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]], *, drop_empty_columns: bool = False) -> str:

@@ -45,6 +45,7 @@ INTEGRATIONS = (
 )
 KEYWORD_TYPES = {"Roles": "corgi.client.admin.users"}  # they describe keyword arguments, and are not exported
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
+PLAIN_EXAMPLE = re.compile(r"^Example: corgi[ a-z]+(?:\n\n|\Z)", re.MULTILINE)  # it only repeats the usage line
 ARGUMENT_COLUMNS = ("Argument", "Default", "Description")
 
 Row = tuple[str, str, str]
@@ -116,6 +117,7 @@ def _description(app: App, words: list[str], shared: dict[str, Row]) -> Iterator
         return
     summary, _, details = (inspect.getdoc(app.default_command) or "").partition("\n\n")
     details = re.split(r"^(?:Parameters\n-+|Args:)$", details, flags=re.MULTILINE)[0].strip()
+    details = PLAIN_EXAMPLE.sub("", details).strip()
     usage = [_usage(one) for one in _arguments(app) if one.is_positional_only() or one.required]
     yield escape(summary)
     if text := "\n\n".join(filter(None, [" ".join([*words, *usage]) if usage else "", details])):
