@@ -509,6 +509,7 @@ class HandlerRunner:
 
     def _call(self, attempt: Attempt, copy: Any, results: Results | None) -> Awaitable[object]:
         """Call the handler with a copy, or with the copies of a batch."""
+        call: Callable[[], Awaitable[object]]
         if self._topic_handlers:
             handler = self._topic_handlers[copy.topic]
             attempt.timeout_s = handler.timeout_s
