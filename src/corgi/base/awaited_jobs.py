@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from corgi.base.decoding import decode_or_none
 from corgi.base.limits import PARTITIONS_MAX
 
 BLOCK_BITS = 10
@@ -47,9 +48,7 @@ def encode_awaited(offsets: Mapping[int, Iterable[int]]) -> bytes:
 
 def decode_awaited(value: bytes | None) -> Awaited:
     """Return the jobs in a record. One that is missing or malformed has none."""
-    try:
-        rows = _ROWS.decode(value or b"")
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    if (rows := decode_or_none(_ROWS.decode, value or b"")) is None:
         return {}
     return {(partition, number): decode_bits(bits) for partition, number, bits in rows}
 

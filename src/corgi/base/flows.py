@@ -14,6 +14,7 @@ from typing import Annotated, cast
 import msgspec
 from msgspec import Meta
 
+from corgi.base.decoding import decode_or_none
 from corgi.base.job_results import RESULT_BYTES_MAX, TOKEN_CHARACTERS
 from corgi.base.limits import MIB, PARTITIONS_MAX, TOPIC_NAME_MAX
 
@@ -103,10 +104,7 @@ def encode_places(places: Iterable[tuple[int, int]]) -> bytes:
 
 def places_of(call: Entry) -> list[tuple[int, int]]:
     """Return what ``encode_places`` was given. A malformed CALL has no places."""
-    try:
-        return cast("list[tuple[int, int]]", _PLACES.decode(call.value or b""))
-    except msgspec.DecodeError:
-        return []
+    return cast("list[tuple[int, int]]", decode_or_none(_PLACES.decode, call.value or b"") or [])
 
 
 def children_of(parent: bytes, call: Entry) -> list[tuple[int, int, bytes]]:
@@ -116,7 +114,4 @@ def children_of(parent: bytes, call: Entry) -> list[tuple[int, int, bytes]]:
 
 
 def offsets_of(submitted: Entry) -> list[int]:
-    try:
-        return _OFFSETS.decode(submitted.value or b"")
-    except msgspec.DecodeError:
-        return []
+    return decode_or_none(_OFFSETS.decode, submitted.value or b"") or []

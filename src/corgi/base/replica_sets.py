@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.command import COMMAND_HEADER, VALUE_HEADER, VALUE_HEADER_BYTES, Buffer, CommandKind
+from corgi.base.decoding import decode_or_none
 from corgi.base.ids import NodeId, Slot
 
 REPLICAS_MAX = 9  # one more is allowed while a node replaces another
@@ -58,9 +59,7 @@ def changed(present: ReplicaSet, slot: Slot, value: Buffer) -> ReplicaSet:
     length = COMMAND_HEADER.unpack_from(value, VALUE_HEADER_BYTES)[3]
     if commands != 1 or length != len(value) - VALUE_HEADER_BYTES:
         return present
-    try:
-        change = _decode(memoryview(value)[VALUE_HEADER_BYTES + COMMAND_HEADER.size :])
-    except msgspec.DecodeError:
+    if (change := decode_or_none(_decode, memoryview(value)[VALUE_HEADER_BYTES + COMMAND_HEADER.size :])) is None:
         return present
     before, nodes = set(change.before), set(change.nodes)
     whole = len(before) == len(change.before) and len(nodes) == len(change.nodes)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.base import mirrors
+from corgi.base.decoding import decode_or_none
 from corgi.base.topic_settings import LABEL, ParsedSettings
 from corgi.broker.kafka.topic_config import setting_of
 from corgi.mirror.source import Settings
@@ -56,10 +57,7 @@ def _overridden(config: Mapping[str, str]) -> set[str] | None:
     """Return the overridden configuration keys, or None if they are unknown."""
     if ParsedSettings.of(config).mirror_source.startswith(mirrors.CORGI_SCHEMES):
         return set()
-    try:
-        return _decode_keys(config.get(OVERRIDDEN, ""))
-    except msgspec.DecodeError:
-        return None
+    return decode_or_none(_decode_keys, config.get(OVERRIDDEN, ""))
 
 
 def _refused(refusal: str) -> set[str]:

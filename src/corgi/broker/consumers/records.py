@@ -16,6 +16,7 @@ from hashlib import sha256
 import msgspec
 from msgspec.structs import replace
 
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.core.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
@@ -228,10 +229,7 @@ def decode_record(body: bytes) -> Stored | None:
 
 def decode_settings(body: bytes) -> StoredShare | None:
     """Return the settings in a record, or None for another format. A large group's record is not decoded."""
-    try:
-        return _decode_settings(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_decode_settings, body)
 
 
 def _packed(group: StoredGroup) -> _PackedGroup:

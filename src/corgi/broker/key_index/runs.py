@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import msgspec
 from crc32c import crc32c
 
+from corgi.base.decoding import decode_or_none
 from corgi.base.ids import LeaderEpoch, Offset
 from corgi.base.lazy_numpy import np
 
@@ -250,9 +251,7 @@ class Run:
         data = read(start, directory_bytes + footer_bytes)
         if crc32c(data) != checksum:
             return None
-        try:
-            footer = _decode_footer(data[directory_bytes:])
-        except msgspec.DecodeError:
+        if (footer := decode_or_none(_decode_footer, data[directory_bytes:])) is None:
             return None
         return cls(name, size, read, footer, data[:directory_bytes])
 

@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from corgi.base.command import Buffer
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import BY_CODE, NOT_LEADER, OK, OVERLOADED, UNSETTLED, CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import KIB, MIB
@@ -65,17 +66,15 @@ class QueryKind(Generic[Q, R]):
 
     def decode(self, payload: memoryview) -> Q:
         """Decode a query. Raises CorgiError "malformed-frame"."""
-        try:
-            return self._question.decode(payload)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            raise CorgiError("malformed-frame", f"a query of kind {self.number} is malformed") from None
+        if (decoded := decode_or_none(self._question.decode, payload)) is None:
+            raise CorgiError("malformed-frame", f"a query of kind {self.number} is malformed")
+        return decoded
 
     def decode_rows(self, payload: memoryview) -> list[R]:
         """Decode the rows of an answer. Raises CorgiError "malformed-frame"."""
-        try:
-            return self._rows.decode(payload)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            raise CorgiError("malformed-frame", f"an answer of kind {self.number} is malformed") from None
+        if (decoded := decode_or_none(self._rows.decode, payload)) is None:
+            raise CorgiError("malformed-frame", f"an answer of kind {self.number} is malformed")
+        return decoded
 
 
 class _Barrier:

@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.client.transport.login_files import LoginFiles
 from corgi.client.transport.oauth import REFUSALS, reason_in
@@ -58,10 +59,7 @@ class Session:
     @staticmethod
     def parse(document: Mapping[str, Any]) -> Session | None:
         """Return the session in a file's object, or None if that is damaged."""
-        try:
-            return _SESSIONS.decode(json.dumps(document))
-        except msgspec.DecodeError:
-            return None
+        return decode_or_none(_SESSIONS.decode, json.dumps(document))
 
     def with_tokens(self, response: Mapping[str, Any], requested_at: float) -> Session | None:
         """Return the session after a response of the token endpoint, or None if that has no access token."""

@@ -16,6 +16,7 @@ import msgspec
 
 from corgi import Corgi, CorgiError
 from corgi._internal import history_of, prepared_messages_of
+from corgi.base.decoding import decode_or_none
 from corgi.base.limits import MIB
 from corgi.base.topic_names import check_topic_name
 from corgi.contrib.jobs.topics import ensure_topic
@@ -180,10 +181,7 @@ class Journal:
 
 def _as_entry(value: bytes | None) -> JournalEntry:
     """Decode an entry. A message that no relay has written names no rows."""
-    try:
-        return _decode(value or b"")
-    except msgspec.DecodeError:
-        return JournalEntry()
+    return decode_or_none(_decode, value or b"") or JournalEntry()
 
 
 def _pack(numbers: Sequence[int]) -> bytes:

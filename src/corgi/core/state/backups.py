@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.command import Buffer
+from corgi.base.decoding import decode_or_none
 from corgi.base.ids import Slot
 
 CUTS_MAX = 1024  # remembered cuts; a backup is incremental only relative to one of them
@@ -63,7 +64,4 @@ def encode_barrier(cut: int, *, second: bool) -> bytes:
 
 def decode_barrier(body: Buffer) -> Barrier | None:
     """Decode the body of a CUT command. Return None if it is malformed."""
-    try:
-        return _decode(body)
-    except (msgspec.DecodeError, ValueError):
-        return None
+    return decode_or_none(_decode, body)

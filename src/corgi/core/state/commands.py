@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.command import Buffer
+from corgi.base.decoding import decode_or_none
 from corgi.base.ids import Ballot, NodeId, Offset, TopicId
 from corgi.base.levels import Level
 
@@ -243,10 +244,7 @@ def guard_timers_at(timers: Sequence[tuple[bytes, Offset]]) -> tuple[int, bytes]
 
 
 def decode_timers_guard(body: Buffer) -> list[tuple[bytes, int]] | None:
-    try:
-        return _timers_guard(body)
-    except (msgspec.DecodeError, ValueError):
-        return None
+    return decode_or_none(_timers_guard, body)
 
 
 def guard_leader_at(ballot: Ballot) -> tuple[int, bytes]:
@@ -255,10 +253,8 @@ def guard_leader_at(ballot: Ballot) -> tuple[int, bytes]:
 
 
 def decode_leader_guard(body: Buffer) -> Ballot | None:
-    try:
-        return Ballot(_leader_guard(body)[0])
-    except (msgspec.DecodeError, ValueError):
-        return None
+    guard = decode_or_none(_leader_guard, body)
+    return None if guard is None else Ballot(guard[0])
 
 
 def encode_log_time(ahead_ms: int, back_ms: int) -> bytes:
@@ -283,98 +279,56 @@ def encode_owner(owner: Owner) -> bytes:
 
 def decode_epoch(body: Buffer) -> Epoch | None:
     """Return None if the body is malformed, as all decoders below do."""
-    try:
-        return _epoch(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_epoch, body)
 
 
 def decode_partition_open(body: Buffer) -> PartitionOpen | None:
-    try:
-        return _open(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_open, body)
 
 
 def decode_partition_close(body: Buffer) -> PartitionClose | None:
-    try:
-        return _close(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_close, body)
 
 
 def decode_producers_expired(body: Buffer) -> ProducersExpired | None:
-    try:
-        return _expired(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_expired, body)
 
 
 def decode_log_start(body: Buffer) -> LogStart | None:
-    try:
-        return _log_start(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_log_start, body)
 
 
 def decode_log_time(body: Buffer) -> LogTime | None:
-    try:
-        return _log_time(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_log_time, body)
 
 
 def decode_feature_level(body: Buffer) -> FeatureLevel | None:
-    try:
-        return _feature_level(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_feature_level, body)
 
 
 def decode_topic_guard(body: Buffer) -> TopicGuard | None:
-    try:
-        return _topic_guard(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_topic_guard, body)
 
 
 def decode_coordinator_term(body: Buffer) -> CoordinatorTerm | None:
-    try:
-        return _coordinator_term(body)
-    except msgspec.DecodeError:
-        return None
+    return decode_or_none(_coordinator_term, body)
 
 
 def decode_owner(body: Buffer) -> Owner | None:
-    try:
-        return _owner(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_owner, body)
 
 
 def decode_group_guard(body: Buffer) -> GroupGuard | None:
-    try:
-        return _group_guard(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_group_guard, body)
 
 
 def decode_cursor_guard(body: Buffer) -> CursorGuard | None:
-    try:
-        return _cursor_guard(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_cursor_guard, body)
 
 
 def decode_record_guard(body: Buffer) -> RecordGuard | None:
-    try:
-        return _record_guard(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_record_guard, body)
 
 
 def decode_producer_guard(body: Buffer) -> ProducerGuard | None:
-    try:
-        return _producer_guard(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(_producer_guard, body)

@@ -19,6 +19,7 @@ import msgspec
 from corgi.base import errors, job_state, levels
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
+from corgi.base.decoding import decode_or_none
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, Offset, TopicId
@@ -79,9 +80,7 @@ def apply_copied_jobs(state: GroupState, value: Buffer, at: int, end: int) -> tu
     if end - at < _LENGTH.size:
         return errors.INVALID_ARGUMENT, ()
     batch_at = at + _LENGTH.size + _LENGTH.unpack_from(value, at)[0]
-    try:
-        entries = job_state.decode_entries(value[at + _LENGTH.size : min(batch_at, end)])
-    except (msgspec.DecodeError, ValueError):
+    if (entries := decode_or_none(job_state.decode_entries, value[at + _LENGTH.size : min(batch_at, end)])) is None:
         return errors.INVALID_ARGUMENT, ()
     if not entries or batch_at + sum(entry.length for entry in entries) != end:
         return errors.INVALID_ARGUMENT, ()

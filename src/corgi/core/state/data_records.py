@@ -12,6 +12,7 @@ import msgspec
 from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.declarations import Origin
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
@@ -92,10 +93,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     needed = _LATER_LEVELS.get(item.kind, levels.DATA_RECORDS)
     if state.level < needed or len(items) > 1 or item.version != FORMAT_VERSION or item.kind not in _TYPES:
         raise CorgiError("unsupported-version", f"records of kind {item.kind} have no rule yet")
-    try:
-        record = _DECODERS[item.kind].decode(item.body)
-    except (msgspec.DecodeError, ValueError):
-        raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
+    if (record := decode_or_none(_DECODERS[item.kind].decode, item.body)) is None:
+        raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed")
     if isinstance(record, DedupEntry):
         horizon_ms = state.advance_retry_horizon()
         job_has_ended = partial(has_ended, state) if state.level >= levels.UNIQUE_JOBS else None

@@ -18,6 +18,7 @@ from corgi.base import errors, levels
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_LOG_APPEND_TIME, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC
 from corgi.base.command import Buffer
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.mirrors import OFFSET_MAX, MirrorEntry
@@ -62,9 +63,7 @@ def apply_mirrored(state: GroupState, value: Buffer, at: int, end: int) -> tuple
     if end - at < _LENGTH.size:
         return errors.INVALID_ARGUMENT, ()
     batch_at = at + _LENGTH.size + _LENGTH.unpack_from(value, at)[0]
-    try:
-        entries = _decode(value[at + _LENGTH.size : min(batch_at, end)])
-    except (msgspec.DecodeError, ValueError):
+    if (entries := decode_or_none(_decode, value[at + _LENGTH.size : min(batch_at, end)])) is None:
         return errors.INVALID_ARGUMENT, ()
     if not entries or batch_at + sum(entry.length for entry in entries) != end:
         return errors.INVALID_ARGUMENT, ()

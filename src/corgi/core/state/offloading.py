@@ -14,6 +14,7 @@ import msgspec
 
 from corgi.base import errors, levels
 from corgi.base.command import Buffer
+from corgi.base.decoding import decode_or_none
 from corgi.base.ids import FIRST_USER_TOPIC, Offset, Slot, TopicId
 from corgi.base.objects import CHUNK_AT, epoch_of, is_object
 from corgi.core.state.blocks import ChunkFacts
@@ -96,9 +97,7 @@ def uses_objects(state: GroupState) -> bool:
 def apply_ownership(state: GroupState, body: Buffer) -> Verdict:
     if state.level < levels.OWNED_STORE:
         return errors.BY_CODE["unsupported-version"].number, "ownership records need feature level 6"
-    try:
-        change = _decode_change(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    if (change := decode_or_none(_decode_change, body)) is None:
         return _MALFORMED
     if change.ownership.version != state.store.ownership.version + 1:
         return errors.UNSETTLED, "the ownership of the object store has changed meanwhile"
@@ -115,9 +114,7 @@ def apply_offloaded(state: GroupState, body: Buffer) -> Verdict:
     """Apply the command, completely or not at all."""
     if state.level < levels.OBJECT_STORAGE:
         return _UNSUPPORTED
-    try:
-        command = _decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    if (command := decode_or_none(_decode, body)) is None:
         return _MALFORMED
     times = command.origin, command.first_ms, command.last_ms
     if not is_object(command.slot) or command.origin < 1 or not all(-(2**63) <= one < 2**63 for one in times):

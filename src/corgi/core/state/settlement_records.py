@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from corgi.base import legacy_settlements, levels
 from corgi.base.declarations import Origin, Takeover
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
@@ -189,9 +190,7 @@ def stored_form(settlement: Settlement, level: Level, shift_ms: int) -> Settleme
 
 def read_settlement(value: bytes) -> Settlement | None:
     """Decode a stored settlement, or return None if this release does not understand it."""
-    try:
-        settlement: Settlement = _settlement(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    if (settlement := decode_or_none(_settlement, value)) is None:
         return None
     return legacy_settlements.decode_record(settlement)
 

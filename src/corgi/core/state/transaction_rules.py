@@ -26,6 +26,7 @@ from corgi.base.batch import (
     parse_header,
 )
 from corgi.base.command import Buffer
+from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
@@ -171,9 +172,7 @@ def control_batch(producer_id: int, epoch: int, timestamp_ms: int, *, commit: bo
 
 def apply_open(state: GroupState, body: Buffer) -> Verdict:
     """Apply TRANSACTION_OPEN, completely or not at all."""
-    try:
-        wanted = _open(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    if (wanted := decode_or_none(_open, body)) is None:
         return _MALFORMED_OPEN
     if any(one.offset < 0 and not one.is_pending(state.level) for one in wanted.checkpoints):
         return _MALFORMED_OPEN
@@ -283,9 +282,7 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
     batch_at = at + _LENGTH.size + length
     if batch_at + HEADER_BYTES > end:
         return errors.INVALID_ARGUMENT, "a marker does not decode"
-    try:
-        wanted = _marker(value[at + _LENGTH.size : batch_at])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    if (wanted := decode_or_none(_marker, value[at + _LENGTH.size : batch_at])) is None:
         return errors.INVALID_ARGUMENT, "a marker does not decode"
     header = parse_header(value, batch_at)
     if (

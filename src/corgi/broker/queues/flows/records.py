@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
+from corgi.base.decoding import decode_or_none
 from corgi.base.flows import Entry, Parent
 from corgi.base.job_results import TOKEN_CHARACTERS
 
@@ -116,10 +117,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 def decoded(decoder: msgspec.msgpack.Decoder[T], value: bytes | None) -> T | None:
-    try:
-        return decoder.decode(value) if value else None
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    return decode_or_none(decoder.decode, value) if value else None
 
 
 def is_head_key(key: bytes | None) -> bool:

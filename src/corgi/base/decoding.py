@@ -1,0 +1,19 @@
+"""Decoding of bytes that may be malformed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+D = TypeVar("D")
+T = TypeVar("T")
+
+
+def decode_or_none(decode: Callable[[D], T], data: D) -> T | None:
+    """Return what a msgspec decoder makes of the data, or None if that is malformed."""
+    try:
+        return decode(data)
+    except (msgspec.DecodeError, ValueError):  # ValueError: invalid UTF-8
+        return None
