@@ -13,7 +13,7 @@ import corgi
 from corgi.base.compression import CODECS
 from corgi.base.errors import BY_CODE
 from corgi.base.impairments import Cause
-from corgi.base.levels import PEER_VERSIONS
+from corgi.base.levels import PEER_VERSIONS, SERVED
 from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
 from corgi.client.admin.generated_settings import TopicSettings
@@ -95,7 +95,8 @@ def test_the_readme_is_short() -> None:
 def test_the_upgrade_guide_has_every_feature_level() -> None:
     guide = read("guides/operations/upgrading.md")
     rows = re.findall(r"^\| (\d+) \| ([\d.]+) \| \d+ \| (\d+).*? \| (.*?) ?\|$", guide, re.MULTILINE)
-    assert {int(level): int(version) for level, _, version, _ in rows} == PEER_VERSIONS
+    served = {level: version for level, version in PEER_VERSIONS.items() if level >= SERVED}
+    assert {int(level): int(version) for level, _, version, _ in rows} == served
     documented = re.findall(r"^## Level (\d+)$", read("reference/feature-levels.md"), re.MULTILINE)
     assert not {level for level, _, _, enables in rows if enables} - set(documented)
 

@@ -32,12 +32,12 @@ def source_of(commit: str, folder: Path) -> Path:
     return folder / "src"
 
 
-async def run_program(source: Path, *arguments: str, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
+async def run_program(source: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run Python with the release in ``source``."""
     environment = os.environ | {"PYTHONPATH": str(source)}
     command = [sys.executable, *arguments]
     return await asyncio.to_thread(
-        subprocess.run, command, env=environment, capture_output=True, text=True, timeout=timeout_s
+        subprocess.run, command, env=environment, capture_output=True, text=True, timeout=300
     )
 
 

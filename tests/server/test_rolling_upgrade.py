@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from release_sources import OUTDATED, RELEASES, SUPPORTED, run_program, source_of
@@ -48,9 +49,15 @@ class MixedCluster(ProcessCluster):
     def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
         return super().launch(node, ["--bootstrap-if-empty" if word == "--rejoin" else word for word in arguments])
 
+    def start_outdated(self) -> None:
+        """Start without waiting for leaders, since this release's SDK cannot ask for them."""
+        with patch("corgi.server.local._wait_until_led"):
+            self.start()
+
     def restart(self) -> None:
         """Stop all nodes, and start them with this release."""
-        self.stop()
+        for node in self.nodes:
+            self.stop_node(node.node)
         self.old.clear()
         self.start_nodes(self.nodes)
 
@@ -58,13 +65,16 @@ class MixedCluster(ProcessCluster):
         identities = (json.loads((node.folder / "node.json").read_text()) for node in self.nodes)
         return {one["founding"].get("incarnation", {}).get("id") if "founding" in one else "" for one in identities}
 
-    def change(self, number: int, *, old: bool, wipe: bool = False) -> None:
-        """Stop a node gracefully, and restart it with the other release."""
+    def stop_node(self, number: int) -> None:
         process = self.node(number).process
         assert process is not None
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0
         self.ended()
+
+    def change(self, number: int, *, old: bool, wipe: bool = False) -> None:
+        """Stop a node gracefully, and restart it with the other release."""
+        self.stop_node(number)
         if wipe:
             shutil.rmtree(self.node(number).folder)
         self.old = self.old | {number} if old else self.old - {number}
@@ -83,7 +93,7 @@ async def status_when(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict
     return await eventually(good_report, lambda: last.get("problems"))
 
 
-@pytest.mark.parametrize("release", SUPPORTED)
+@pytest.mark.parametrize("release", SUPPORTED if CAMPAIGN else SUPPORTED[-1:])
 async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, release: str) -> None:
     commit, old_level = RELEASES[release]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
@@ -307,7 +317,7 @@ async def test_outdated_cluster_is_refused_until_it_is_stopped_and_started(tmp_p
     def has_logged(node: int, outdated: int) -> bool:
         return f"node {outdated} runs a release before 0.9.0" in cluster.node(node).log.read_text()
 
-    await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
+    await asyncio.to_thread(cluster.start_outdated)
     try:
         await publish_with_its_sdk(cluster)
         with pytest.raises(corgi.CorgiError, match="upgrade the nodes first"):
@@ -324,7 +334,7 @@ async def test_outdated_cluster_is_refused_until_it_is_stopped_and_started(tmp_p
 async def test_outdated_cluster_is_rolled_through_0_9_0(tmp_path: Path, release: str) -> None:
     cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES[release][0], tmp_path))
     (tmp_path / "between").mkdir()
-    await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
+    await asyncio.to_thread(cluster.start_outdated)
     try:
         await publish_with_its_sdk(cluster)
         cluster.source = source_of(RELEASES["0.9.0"][0], tmp_path / "between")

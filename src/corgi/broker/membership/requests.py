@@ -452,7 +452,7 @@ class MembershipRequests(Service):
 def _known(nodes: Mapping[NodeId, NodeRecord], node: NodeId) -> NodeRecord:
     found = nodes.get(node)
     if found is None:
-        raise CorgiError("invalid-argument", f"there is no node {node}", hint="see: corgi node ls")
+        raise CorgiError("invalid-argument", f"there is no node {node}", hint="see: corgi node list")
     return found
 
 

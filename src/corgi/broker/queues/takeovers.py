@@ -97,6 +97,7 @@ class Takeovers(Service):
         led.when_ticked.append(self._tick)
         led.when_ended.append(self._ended)
 
+    # Until level 11: the feature is declared, here and in ``levels.require`` below.
     @handles(Declare, permission=consumes, feature=Feature(levels.DECLARATIONS, "declarations", at_leader=True))
     async def declare(self, client: ClientSession, message: Declare) -> DeclareReply:
         """Reply once the declaration is in force everywhere, or at once if it has to wait for other workers to stop."""

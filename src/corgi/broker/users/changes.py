@@ -93,6 +93,7 @@ class Changes:
     def _check_confirmable(self, level: levels.Level) -> None:
         """A restored cluster may begin at the level of its backup, but all its nodes know unconfirmed tokens."""
         if not any(token.unconfirmed for token in self._authority.directory.tokens.values()):
+            # Until level 11: an older replica would not apply the confirmation.
             self._host.require_level(level, levels.CONFIRMED_TOKENS, "confirming tokens")
 
     def _replaces_password(self, edit: Edit) -> bool:
@@ -220,6 +221,7 @@ class Changes:
     def age_passwords(self, now: float) -> None:
         """Submit an empty change if an old password lacks its expiry or has reached it. Every replica applies that."""
         meta, expiries = self._host.groups[META_GROUP], self._authority.policy.old_passwords
+        # Until level 11: old passwords have no expiry, so the level is checked.
         if now < self._ages_at or not meta.replica.leading or meta.level < levels.EXPIRING_PASSWORDS:
             return
         self._ages_at = now + AGING_RETRY_S
