@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
@@ -37,11 +38,11 @@ class _Request:
     """One client's request. ``cut`` is 0 between attempts, and ``due`` is the end of the attempt or of that wait."""
 
     __slots__ = (
-        "attempts", "awaited", "client", "cut", "deadline", "done", "due", "failure", "leaders", "memory", "parts",
-        "pause_ms", "paused_us", "step",
+        "attempts", "awaited", "backoff", "client", "cut", "deadline", "done", "due", "failure", "leaders", "memory",
+        "parts", "pause_ms", "paused_us", "step",
     )  # fmt: skip
 
-    def __init__(self, client: ClientSession, message: TakeCut, now: float, done: Done) -> None:
+    def __init__(self, client: ClientSession, message: TakeCut, now: float, done: Done, backoff: Backoff) -> None:
         self.client = client
         self.done = done
         self.pause_ms = message.pause_ms
@@ -49,6 +50,7 @@ class _Request:
         self.deadline = now + message.timeout_ms / 1000
         self.due = now
         self.attempts = 0
+        self.backoff = backoff
         self.cut = 0
         self.step = CutStep.BEGIN
         self.leaders: dict[GroupId, NodeId] = {}
@@ -73,7 +75,8 @@ class CutCoordinator:
         """Start taking a cut. ``done`` is called once. Raises CorgiError "overloaded"."""
         if len(self.requests) >= REQUESTS_MAX:
             raise CorgiError("overloaded", f"{REQUESTS_MAX} backups are already being started on this node")
-        self.requests.append(_Request(client, message, self._ctx.clock.now(), done))
+        backoff = Backoff(RETRY_S, RETRY_MAX_S, self._ctx.random.random)
+        self.requests.append(_Request(client, message, self._ctx.clock.now(), done, backoff))
 
     def advance(self, now: float) -> None:
         """Start the attempts that are due, and end those that have timed out."""
@@ -162,8 +165,7 @@ class CutCoordinator:
     def _retry(self, request: _Request, failure: CorgiError) -> None:
         self._ask(request, CutStep.ABORT, 0.0)
         request.cut, request.failure = 0, failure
-        delay_s = min(RETRY_S * 2 ** min(request.attempts - 1, 8), RETRY_MAX_S)
-        request.due = self._ctx.clock.now() + delay_s * (0.5 + self._ctx.random.random())
+        request.due = self._ctx.clock.now() + request.backoff.next()
 
     def _finish(self, request: _Request, result: TakeCutReply | CorgiError) -> None:
         self.requests.remove(request)

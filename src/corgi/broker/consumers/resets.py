@@ -22,6 +22,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any
 
+from corgi.base.backoff import Backoff
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GROUPS, Ballot, GroupId
@@ -51,8 +52,7 @@ from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
 from corgi.core.state.reset_steps import ResetStep
 
-RETRY_S = 0.05  # the first delay after a failed write; it doubles
-RETRY_S_MAX = 2.0
+RETRY_S = (0.05, 2.0)  # the first and the longest pause after a failed write
 
 
 class GroupResets:
@@ -155,13 +155,13 @@ class GroupResets:
         refusals: dict[Target, CorgiError] = {}
         append_once = partial(self._append_once, term, number, promised=promised)
         for some in rounds_of(targets):
-            remaining, delays_s = some, _backoff_s()
+            remaining, backoff = some, Backoff(*RETRY_S, self._host.random.random)
             while True:
                 failures = await write_round(self._host, term, remaining, append_once)
                 refusals |= {target: failure for target, failure in failures.items() if not failure.retryable}
                 if not (remaining := [target for target in failures if target not in refusals]):
                     break
-                await self._sleeps.sleep(next(delays_s))
+                await self._sleeps.sleep(backoff.next())
         return refusals
 
     async def _close(self, term: Term, reset: StoredReset, version: int, *, is_whole: bool) -> None:
@@ -169,12 +169,12 @@ class GroupResets:
         key = reset_key(reset.group)
         entry = ReservedEntry(_dedup_id(reset.group, reset.token), bytes(TOKEN_BYTES), reset.timeout_ms)
         records = [data_record(entry)] if reset.token and is_whole else []
-        delays_s = _backoff_s()
+        backoff = Backoff(*RETRY_S, self._host.random.random)
         while self._terms.version(term, key) == version:
             failure = await self._write_record(term, reset.group, None, [guard_group_at(key, version)], records)
             if failure is not None:
                 records = records if failure.retryable else []  # the table of IDs is full
-                await self._sleeps.sleep(next(delays_s))
+                await self._sleeps.sleep(backoff.next())
 
     async def _write_record(
         self, term: Term, name: str, record: bytes | None, guards: Items, records: Items = ()
@@ -194,10 +194,3 @@ class GroupResets:
 
 def _dedup_id(name: str, token: str) -> bytes:
     return blake2b(repr(("reset", token, name)).encode(), digest_size=ID_BYTES).digest()
-
-
-def _backoff_s() -> Iterator[float]:
-    delay_s = RETRY_S
-    while True:
-        yield delay_s
-        delay_s = min(2 * delay_s, RETRY_S_MAX)

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 from corgi.base.declarations import Declaration
-from corgi.base.errors import CorgiError
 from corgi.client.app.declarations import GROUP, prepare_worker
 from corgi.client.app.function import Function
 from corgi.client.app.function_handler import FunctionHandler, Hooks
@@ -29,11 +28,10 @@ from corgi.client.corgi import Corgi
 from corgi.client.flows.replay.flow import Skips
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.steps import Steps
-from corgi.client.results.watch import is_outage
+from corgi.client.results.watch import outlast_outage
 
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
 NO_SKIPS = Skips()
-RETRY_S = 1.0  # between attempts to prepare the topics during an outage
 
 
 class AppRun(HandlerRun):
@@ -89,13 +87,8 @@ class AppRun(HandlerRun):
 
     async def _prepare(self) -> None:
         """Store what the functions declare, waiting through an outage."""
-        while True:
-            try:
-                return await prepare_worker(self._mq, [one._declaration for one in self._functions.values()])
-            except CorgiError as error:
-                if not is_outage(error):
-                    raise
-            await asyncio.sleep(RETRY_S)
+        declarations = [one._declaration for one in self._functions.values()]
+        await outlast_outage(self._shell, partial(prepare_worker, self._mq, declarations))
 
     def _new_runner(
         self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import Any, cast
 
+from corgi.base.backoff import Backoff
 from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.formatting import plural
@@ -27,7 +28,6 @@ from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, 
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
 from corgi.client.consume.verdicts import Action, Decision
-from corgi.client.core.backoff import Backoff
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, TypedDict, cast
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.consume.tracebacks import Reason, traceback_of
-from corgi.client.core.backoff import Backoff
 from corgi.client.defaults import DefaultNumber, DefaultText
 
 ATTEMPTS_MAX = 1_000_000

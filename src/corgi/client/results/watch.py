@@ -7,15 +7,15 @@ request for each ``JOBS_MAX`` of them in every period.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import OK, CorgiError
 from corgi.base.job_results import UNFINISHED
-from corgi.client.core.backoff import Backoff
 from corgi.client.results.ids import ANY_PARTITION, JobAddress
 from corgi.client.transport.requests import ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
@@ -26,6 +26,8 @@ POLL_S = 10.0  # it bounds how long an isolated leader can hide an ending
 GATHER_S = 0.05  # before polls that have ended are renewed, and before new callers are added to many polls
 EAGER_POLLS_MAX = 128
 RETRY_S = (0.05, 2.0)
+OUTAGE_RETRY_S = (0.1, 0.5)  # for a worker, whose job waits meanwhile
+T = TypeVar("T")
 COMPANION_WAIT_S = 3.0  # a topic has no results topic while it is being created or deleted
 
 
@@ -51,6 +53,18 @@ class _Lane(NamedTuple):
     partition: int
     waits: bool
     follows_progress: bool
+
+
+async def outlast_outage(shell: Shell, call: Callable[[], Awaitable[T]], *, unless: tuple[str, ...] = ()) -> T:
+    """Repeat an idempotent call during an outage. Other errors are raised, and so are the codes in ``unless``."""
+    backoff = Backoff(*OUTAGE_RETRY_S, shell.chance)
+    while True:
+        try:
+            return await call()
+        except CorgiError as error:
+            if not is_outage(error) or error.code in unless:
+                raise
+        await asyncio.sleep(backoff.next())
 
 
 async def ask_about(

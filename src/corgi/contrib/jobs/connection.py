@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
 from corgi._internal import LazyClient, has_password_file, may_connect_again, options_of, outlast_refused_password
+from corgi.base.backoff import Backoff
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
@@ -85,7 +86,7 @@ class Connection(LazyClient):
     async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
         """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""
         reported = ""
-        slow_pause_s = RETRY_S
+        slow = Backoff(RETRY_S, SLOW_RETRY_MAX_S, random.random)
         while True:
             try:
                 return await _run_persisting(action, await self.client())
@@ -95,11 +96,7 @@ class Connection(LazyClient):
                 if error.code != reported:
                     reported = error.code
                     logger.warning("waiting for the cluster to %s: %s", what, error)
-            if reported in _SLOW:
-                await asyncio.sleep(slow_pause_s * random.uniform(0.75, 1.25))
-                slow_pause_s = min(2 * slow_pause_s, SLOW_RETRY_MAX_S)
-            else:
-                await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(slow.next() if reported in _SLOW else RETRY_S)
 
     async def close(self) -> None:
         """Close the client gracefully. The next call of `client` connects again."""

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of, retrieve_exception
+from corgi.base.backoff import Backoff
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.stored_outbox.rows import Lane, first_partition
 from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact, Witness
@@ -27,8 +28,8 @@ POLL_S_MIN = 0.01  # after a publish or a send
 POLL_S_MAX = 1.0
 POLL_GROWTH = 1.25
 LINGER_S = 0.04  # in which a busy lane collects rows, because each run has a fixed cost
-RETRY_S_MIN = 0.05
-RETRY_S_MAX = 5.0
+RETRY_S = (0.04, 4.0)  # the first and the longest pause after a failure
+FAILING_POLL_S_MAX = 5.0
 RELEASE_S = 60.0  # between rounds of attempts to send the refused messages
 RELEASE_STEP_S = 1.0  # between the parts of a round
 CLOSE_S = 5.0  # for sending the last messages
@@ -97,7 +98,7 @@ class Relay:
                 await self._connection.close()
 
     async def _run(self) -> None:
-        pause_s = RETRY_S_MIN
+        backoff = Backoff(*RETRY_S, random.random)
         while True:
             try:
                 mq = await self._connection.client()
@@ -110,7 +111,7 @@ class Relay:
             finally:
                 for task in self._lanes.values():
                     task.cancel()
-            pause_s = await _back_off(pause_s)
+            await asyncio.sleep(backoff.next())
 
     async def _poll(self, mq: Corgi, runs: Runs) -> None:
         poll_s = POLL_S_MIN
@@ -123,7 +124,7 @@ class Relay:
             started_at = self._loop.time()
             await self._start_lanes(mq, runs)
             if self._failing:  # each poll reads past their rows, which grow in number during an outage
-                await asyncio.sleep(min(10 * (self._loop.time() - started_at), RETRY_S_MAX))
+                await asyncio.sleep(min(10 * (self._loop.time() - started_at), FAILING_POLL_S_MAX))
             poll_s = min(POLL_GROWTH * poll_s, POLL_S_MAX)
             with suppress(TimeoutError):
                 async with asyncio.timeout(poll_s):
@@ -165,7 +166,7 @@ class Relay:
 
     async def _drain(self, mq: Corgi, runs: Runs, lane: Lane) -> None:
         limit = RUN_ROWS_MAX
-        pause_s = RETRY_S_MIN
+        backoff = Backoff(*RETRY_S, random.random)
         while limit:
             try:
                 async with self._memory:
@@ -177,9 +178,9 @@ class Relay:
                 self._warn(error)
             else:
                 self._failing.discard(lane)
-                pause_s = RETRY_S_MIN
+                backoff.reset()
                 continue
-            pause_s = await _back_off(pause_s)
+            await asyncio.sleep(backoff.next())
 
     async def _send_next(self, mq: Corgi, runs: Runs, lane: Lane, limit: int) -> int:
         """Send a run of up to ``limit`` rows. Return the next limit, or 0 to end the lane."""
@@ -248,9 +249,3 @@ async def drain(servers: str, transact: Transact, producer: str, ensure_topic: E
             await relay.flush()
         finally:
             await relay.close()
-
-
-async def _back_off(pause_s: float) -> float:
-    """Sleep, and return the next pause."""
-    await asyncio.sleep(pause_s * random.uniform(0.5, 1))
-    return min(2 * pause_s, RETRY_S_MAX)

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.base.objects import Listed, Span
@@ -24,8 +25,8 @@ from corgi.server.backup.bucket_clients import resolve_bucket
 SINGLE_REQUEST_BYTES = 4096 * MIB
 PART_BYTES = 64 * MIB
 UNKNOWN_BYTES = 64 * MIB  # the size assumed for the time limit of a download
-FIRST_BACKOFF_S = 0.25
-BACKOFF_S_MAX = 10.0
+FIRST_BACKOFF_S = 0.2
+BACKOFF_S_MAX = 8.0
 UNANSWERED_ATTEMPTS = 3  # a server that has never answered is probably a wrong endpoint
 
 _STATUS = re.compile(r"(?:status code|\bstatus|\(code): (\d{3})\b")  # the last form is from Azure's deletions
@@ -204,7 +205,7 @@ class BucketStore:
 
     def _request(self, send: Callable[[], _T]) -> _T:
         """Call obstore, and retry a transient failure with a backoff. Raises _RequestError."""
-        attempts = 0
+        backoff = Backoff(FIRST_BACKOFF_S, BACKOFF_S_MAX, random.random)
         first_failure = None
         while True:
             try:
@@ -214,13 +215,16 @@ class BucketStore:
             else:
                 self._has_answered = True
                 return result
-            attempts += 1
             first_failure = first_failure or time.monotonic()
             self._has_answered |= bool(error.status)
             exhausted = time.monotonic() - first_failure >= self._patience.retry_s
-            if exhausted or not error.transient or (not self._has_answered and attempts >= UNANSWERED_ATTEMPTS):
+            if (
+                exhausted
+                or not error.transient
+                or (not self._has_answered and backoff.failures + 1 >= UNANSWERED_ATTEMPTS)
+            ):
                 raise error
-            time.sleep(min(FIRST_BACKOFF_S * 2 ** (attempts - 1), BACKOFF_S_MAX) * random.uniform(0.5, 1.0))
+            time.sleep(backoff.next())
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:

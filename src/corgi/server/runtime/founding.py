@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import random
 from collections.abc import Awaitable, Callable, Sequence
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
@@ -83,7 +85,7 @@ class FoundingDriver:
                 self.on_change()
 
     async def _poll(self, peer: NodeId, ask: Ask) -> None:
-        delay_s = POLL_MIN_S
+        backoff = Backoff(POLL_MIN_S, POLL_MAX_S, random.random)
         while not self.found.is_set() and self.founding.rejoins is None:
             changed = self._changed
             error = await ask(peer)
@@ -95,8 +97,7 @@ class FoundingDriver:
             except CorgiError as failure:
                 self.founding.missed(peer, f"cannot be answered ({failure.message})")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(changed.wait(), delay_s)
-            delay_s = min(2 * delay_s, POLL_MAX_S)
+                await asyncio.wait_for(changed.wait(), backoff.next())
 
     async def _warn(self) -> None:
         await asyncio.sleep(WARN_AFTER_S)

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import asyncio
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import InFlightCommit
-from corgi.client.core.backoff import Backoff
 from corgi.client.publish.transactions import Identity, OwnProducers, TwoPhases
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

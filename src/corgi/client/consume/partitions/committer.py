@@ -16,12 +16,12 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.client.consume.delivered import AssignedUnit, InFlightCommit, UnitState
 from corgi.client.consume.failure_reports import report_commit
 from corgi.client.consume.partitions.commit_transactions import CommitTransactions
 from corgi.client.consume.partitions.commits import prepare
-from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Commit, CommitReply

@@ -14,6 +14,7 @@ from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from math import ceil
 from typing import Any, Protocol
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.trace_records import FailedAttempt
@@ -35,7 +36,6 @@ from corgi.client.consume.partitions.pending_results import until_stored
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.partitions.streams import Streams
 from corgi.client.consume.retry_policy import RetryPolicy
-from corgi.client.core.backoff import Backoff
 from corgi.client.core.membership import Membership
 from corgi.client.core.subscriber import Start
 from corgi.client.transport.shell import Shell

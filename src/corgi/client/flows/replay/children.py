@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from corgi.base import flows, job_results
@@ -24,14 +24,13 @@ from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
 from corgi.client.results.ids import JobAddress
 from corgi.client.results.submitting import route_with_results
-from corgi.client.results.watch import JobWatch, Report, is_outage
+from corgi.client.results.watch import JobWatch, Report, outlast_outage
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.wire.flow_messages import CHILDREN_PER_REQUEST, SubmitChildren, SubmitChildrenReply
 from corgi.wire.messages import Metadata, MetadataReply
 
 HELD_KEYS_MAX = 64  # of the nearest callers
-RETRY_S = 0.5
 Child = tuple[int, int, bytes]  # its position, its partition and its token
 
 
@@ -70,13 +69,7 @@ def first_token(job: Delivered[bytes], token: bytes) -> bytes:
 
 async def report_of(watch: JobWatch, child: JobAddress) -> Report:
     """Return a child's current state. An outage is waited out, so that it costs the caller no attempt."""
-    while True:
-        try:
-            return await watch.report(child, wait=False)
-        except CorgiError as error:
-            if not is_outage(error):
-                raise
-        await asyncio.sleep(RETRY_S)
+    return await outlast_outage(watch.shell, partial(watch.report, child, wait=False))
 
 
 class Children:
@@ -161,13 +154,8 @@ class Children:
 
     async def _ask(self, request: SubmitChildren, group: int, batch: bytes) -> SubmitChildrenReply:
         """Wait through an outage. A full queue fails the attempt instead, whose backoff frees the worker."""
-        while True:
-            try:
-                return await ask_for(self._shell, request, SubmitChildrenReply, group=group, payload=(batch,))
-            except CorgiError as error:
-                if not is_outage(error) or error.code in ("topic-full", "overloaded"):
-                    raise
-            await asyncio.sleep(RETRY_S)
+        ask = partial(ask_for, self._shell, request, SubmitChildrenReply, group=group, payload=(batch,))
+        return await outlast_outage(self._shell, ask, unless=("topic-full", "overloaded"))
 
     def _batches(
         self, route: TopicRoute, children: Sequence[Child], *, stores: bool

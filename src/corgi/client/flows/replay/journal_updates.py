@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.flows import Entry
 from corgi.base.ids import Offset
 from corgi.base.limits import KIB, MIB
 from corgi.client.consume.delivered import Delivered
-from corgi.client.core.backoff import Backoff
 from corgi.client.corgi import Corgi
 from corgi.client.flows.journal import Journal
 from corgi.client.results.watch import RETRY_S, is_outage

@@ -1,16 +1,19 @@
-"""Exponential backoff with jitter, so that clients do not retry in lockstep."""
+"""Exponential backoff with jitter, so that clients and nodes do not retry in lockstep."""
 
 from __future__ import annotations
 
-from corgi.client.core.links import Chance
+from collections.abc import Callable
 
 
 class Backoff:
-    """``next()`` returns the seconds to wait. Call ``reset()`` after a success."""
+    """``next()`` returns the seconds to wait. Call ``reset()`` after a success.
+
+    Each pause varies by a quarter in both directions, also at ``max_s``. ``chance`` is uniform in [0, 1).
+    """
 
     __slots__ = ("_chance", "_max_s", "_min_s", "failures")
 
-    def __init__(self, min_s: float, max_s: float, chance: Chance) -> None:
+    def __init__(self, min_s: float, max_s: float, chance: Callable[[], float]) -> None:
         self._min_s = min_s
         self._max_s = max_s
         self._chance = chance
