@@ -6,8 +6,9 @@ does not decode gives an error outcome, the same on every replica.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -330,5 +331,5 @@ def decode_record_guard(body: Buffer) -> RecordGuard | None:
     return decode_or_none(_record_guard, body)
 
 
-def decode_producer_guard(body: Buffer) -> ProducerGuard | None:
-    return decode_or_none(_producer_guard, body)
+# Each atomic publish needs this one, so it has no frame of its own.
+decode_producer_guard: Callable[[Buffer], ProducerGuard | None] = partial(decode_or_none, _producer_guard)
