@@ -66,9 +66,10 @@ class QueryKind(Generic[Q, R]):
 
     def decode(self, payload: memoryview) -> Q:
         """Decode a query. Raises CorgiError "malformed-frame"."""
-        if (decoded := decode_or_none(self._question.decode, payload)) is None:
-            raise CorgiError("malformed-frame", f"a query of kind {self.number} is malformed")
-        return decoded
+        try:  # None is a valid query
+            return self._question.decode(payload)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise CorgiError("malformed-frame", f"a query of kind {self.number} is malformed") from None
 
     def decode_rows(self, payload: memoryview) -> list[R]:
         """Decode the rows of an answer. Raises CorgiError "malformed-frame"."""
