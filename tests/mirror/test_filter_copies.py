@@ -1,4 +1,4 @@
-"""Consumer groups' filters in standbys and backups, and beside programs of release 0.6.0."""
+"""Consumer groups' filters in standbys and backups."""
 
 import asyncio
 import subprocess

@@ -1,6 +1,5 @@
 """Nodes agree on what a command uses disk space for, and report their reserves only from feature level 8."""
 
-import msgspec
 import pytest
 
 import corgi
@@ -11,8 +10,6 @@ from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.records import encode_batch
 from corgi.broker.storage.space_use import SpaceUse, use_of
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
-from corgi.core.paxos.node_messages import Heartbeat, HeartbeatReply, before_level_8
-from corgi.wire.frame import encode_header
 
 PLAIN = (b"key", b"value", (), 1)
 LETTER = dead_letters.letter(PLAIN, dead_letters.Origin("jobs", 0, 0), 1, "it failed")
@@ -65,11 +62,3 @@ async def test_follow_up_task_ranks_below_states_retries_and_letters(virtual_clu
 def test_follow_up_exceeds_only_the_limit_of_its_own_queue(topic, is_exempt):
     batch = encode_batch([(b"key", b"value", tuple(follow_up_headers("jobs/0@0", topic).items()), 1)])
     assert is_needed_to_shrink(batch, compacted=False, queues=True) is is_exempt
-
-
-@pytest.mark.parametrize("kind", [Heartbeat, HeartbeatReply])
-def test_short_heartbeat_ends_with_the_last_field_of_level_7(kind):
-    heartbeat = kind(1, 2, 3, 4, (), full=True)
-    short = before_level_8(heartbeat)
-    assert len(msgspec.msgpack.decode(encode_header(short))) == kind.__struct_fields__.index("flow") + 1
-    assert (short.TYPE, msgspec.msgpack.decode(encode_header(short), type=kind)) == (kind.TYPE, heartbeat)

@@ -298,7 +298,7 @@ class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The status of one timer. All but ``cancelled`` are None if it has ended. Older nodes omit the last three.
+    """The status of one timer. All but ``cancelled`` are None if it has ended.
 
     ``holders`` has the result of ``name_holders`` for a named timer.
     """

@@ -57,7 +57,7 @@ class DataLink:
         self.forget()
 
     def forget(self) -> None:
-        """Drop the verdict. A peer of an older release reports no counts, so nothing else could end its stall."""
+        """Drop the verdict."""
         self.stalled = False
         self.stalled_bytes = 0  # what it delivered within the patience when it stalled
         self.reset()

@@ -173,7 +173,7 @@ class Progress:
         return Vitals(speed, impairments, tuple(proven), stalled_bytes, congested, self.vitals.resting, lag_ms)
 
     def _reports(self) -> dict[NodeId, Vitals]:
-        """Return the vitals of this node and of the neighbours that it hears. Older releases report none."""
+        """Return the vitals of this node and of the neighbours that it hears."""
         now = self._ctx.clock.now()
         reports = {self._detector.me: self.vitals}
         for peer, view in self._detector.neighbours.items():

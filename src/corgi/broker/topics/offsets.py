@@ -78,11 +78,6 @@ def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
         return log.start, NO_TIME
     if timestamp == COMPACTED:
         return log.cleaned.to, round(1000 * dirty_ratio(log)) if log.settings.compacted else NO_TIME
-    if timestamp != END:  # nodes of release 0.3.0 ask for the first batch that may have the record
-        i = log.find_time(timestamp)
-        if i < log.count:
-            entry = log.entry(i)
-            return Offset(max(entry.base_offset, log.start)), entry.max_timestamp
     return log.end, NO_TIME
 
 

@@ -25,7 +25,7 @@ class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_ms: int
     check_ms: int
     check_limit: int
-    age_ms: int = 0  # in elapsed time; older releases ignore it
+    age_ms: int = 0  # in elapsed time
 
 
 class Names(NamedTuple):

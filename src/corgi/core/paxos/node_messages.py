@@ -7,7 +7,7 @@ They carry handshakes, heartbeats, gossip, metadata, queries, repairs, snapshots
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated, ClassVar, TypeVar, cast
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -55,8 +55,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lives: bool
     whole: bool
     restricted: bool
-    level: Level = FIRST  # the group's feature level; release 0.2.0 neither sends nor reads it
-    admitted: int = 0  # the highest ``SpaceUse`` for which a majority has space. See ``before_level_8``
+    level: Level = FIRST  # the group's feature level
+    admitted: int = 0  # the highest ``SpaceUse`` for which a majority has space
 
 
 class Announce(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -316,47 +316,31 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     unfit: bool = False  # the sender cannot lead: it is stopping, not voting or out of space
     durable_to: int = 0  # position of its last durable record; 0 while it may not vote
     full: bool = False  # it has no disk space for the next log segment
-    barred: bool = False  # equals ``unfit``, except that releases up to 0.4.0 set only that for a wrong clock
+    barred: bool = False  # equals ``unfit``
     asks: bool = False  # requests an immediate echo
     memory_unfit: bool = False  # ``unfit`` for memory groups; also set while they are in doubt
     memory_barred: bool = False  # ``barred`` for memory groups
     lacking: tuple[GroupId, ...] = ()  # groups whose values the sender is still fetching
     idle: bool = False  # the sender has no work, and allows the receiver to pause. Since feature level 3
     pause_ms: int = 0  # the next heartbeat comes this much later than usual
-    date_shift: int | None = None  # the cluster's date minus ``wall_ms``, if known. Older releases ignore both shifts
+    date_shift: int | None = None  # the cluster's date minus ``wall_ms``, if known
     confirmed_shift: int | None = None  # the same for the confirmed date
-    memory_full: bool = False  # it is near its memory limit. Older releases ignore this
-    store_reach: int = 0  # a ``Reach``: whether it can use the object store. Older releases ignore this
-    vitals: Vitals | None = None  # older releases ignore this and ``received``
+    memory_full: bool = False  # it is near its memory limit
+    store_reach: int = 0  # a ``Reach``: whether it can use the object store
+    vitals: Vitals | None = None
     received: int | None = None  # bytes that have arrived on the receiver's data link; None while it is not being read
-    version: int = 0  # of the sender's entries. Older releases ignore this and the next two, so they get all entries
+    version: int = 0  # of the sender's entries
     since: int = 0  # ``leads`` has only the changes after this version; 0 if it is complete
     known: int = 0  # the version of the receiver's entries that the sender has
     slack_ms: int = 0  # like ``pause_ms``, but the sender is busy and gets no more patience. Since feature level 6
-    flow: Flow | None = None  # releases before 0.7.0 ignore this
-    admitted: int = 0  # with ``full``, the highest ``SpaceUse`` that its reserve still admits. See ``before_level_8``
+    flow: Flow | None = None
+    admitted: int = 0  # with ``full``, the highest ``SpaceUse`` that its reserve still admits
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
     """A heartbeat sent only in response to the receiver's heartbeats. It does not solicit further ones."""
 
     TYPE: ClassVar[int] = 98
-
-
-def _without_admitted(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
-    *fields, last = kind.__struct_fields__
-    assert last == "admitted"
-    namespace = {"admitted": 0, "TYPE": getattr(kind, "TYPE", 0)}
-    return msgspec.defstruct(kind.__name__, fields, namespace=namespace, frozen=True, array_like=True, gc=False)
-
-
-_Reporting = TypeVar("_Reporting", Announcement, Heartbeat)
-_SHORT_FORMS = {kind: _without_admitted(kind) for kind in (Announcement, Heartbeat, HeartbeatReply)}
-
-
-def before_level_8(message: _Reporting) -> _Reporting:
-    """Return a message as release 0.7.0 encodes it, without ``admitted``. The receiver reads that as 0."""
-    return cast("_Reporting", _SHORT_FORMS[type(message)](*msgspec.structs.astuple(message)[:-1]))
 
 
 class CutStep(IntEnum):
@@ -453,8 +437,8 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
     purpose: str
     groups: int
     memory_groups: int = 0
-    target: int = 0  # the node that the sender dialled, or 0; older releases ignore it
-    # From feature level 3: where clients reach the sender, natively and by Kafka listener. Older releases ignore both.
+    target: int = 0  # the node that the sender dialled, or 0
+    # Where clients reach the sender, natively and by Kafka listener.
     advertised: tuple[str, int] | None = None
     kafka: dict[str, tuple[str, int]] | None = None
     founding: FoundingState | None = None  # None in a cluster of an earlier release, below feature level 4

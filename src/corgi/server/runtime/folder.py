@@ -272,8 +272,6 @@ class Folder:
         """Like ``bootstrap``, for a new node of a running cluster. It has never voted, so it needs no recovery."""
         initial = (tuple(founders), tuple(members), FoundingState(Incarnation(cluster_incarnation)))
         counts = (groups, memory_groups)
-        # The lowest level at which nodes can join. A higher one would raise the level of the whole cluster.
-        level = levels.REPLICA_SETS
         return cls._create(
             path,
             cluster_id,
@@ -281,7 +279,7 @@ class Folder:
             counts,
             segment_bytes,
             recovering=False,
-            level=level,
+            level=levels.FIRST,  # it adopts the level of its peers, and must not raise theirs
             incarnation=incarnation,
             initial=initial,
         )

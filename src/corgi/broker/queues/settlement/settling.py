@@ -75,8 +75,8 @@ WARNING_INTERVAL_S = 60.0
 SHARE_ROUND_S = 0.1  # an acknowledgement that nothing waits for may wait this long for the next write
 DUPLICATE = BY_CODE["duplicate"].number
 _ELSEWHERE = (
-    "the results are in another Paxos group than the message, which needs the SDK of release 0.7.0 and feature level 7;"
-    " until then, create the results topic with colocate_with=<the queue topic>"
+    "the results are in another Paxos group than the message; store them with a transaction, "
+    "or create the results topic with colocate_with=<the queue topic>"
 )
 
 Appends = list[tuple[TopicId, int, Buffer]]
@@ -499,7 +499,7 @@ def _acknowledging(part: Partition, client: ClientSession, message: SettleMessag
 def _new_attempts(message: SettleMessages, settled: Settled, now_ms: int) -> tuple[SettleMessages, list[Offset]]:
     """Return the request without the retries that were counted before, and their offsets.
 
-    Releases before 0.4.0 do not name the attempt. A message that still waits for its retry cannot have failed again.
+    If the request does not name the attempt, a message that still waits for its retry cannot have failed again.
     """
     if not message.again:
         return message, []

@@ -46,7 +46,7 @@ class NoticeChecks(Service):
         sets = home.machine.settled.by_partition.get((target.topic, 0), {})
         if any(settled.workers for settled in sets.values()):
             return CheckNoticesReply(OK)
-        remedy = "the results follow once a worker of release 0.6.0 or later runs, with the right to consume it"
+        remedy = "the results follow once a worker runs, with the right to consume it"
         return CheckNoticesReply(OK, "", f"no worker reads {target.name}; {remedy}")
 
     def _without_target(self, source: Topic) -> str:
@@ -55,7 +55,7 @@ class NoticeChecks(Service):
         if not source.settings.ended_topic and meta.topics.get(name) is not None:
             remedy = f"run: corgi topic alter {name} --config {SOURCE_LABEL}={source.name}"
         else:
-            remedy = f"start a worker of release 0.7.0 or later that may publish to and consume {name}"
+            remedy = f"start a worker that may publish to and consume {name}"
         return f"{source.name} has no end notices; for later tasks, {remedy}"
 
 
