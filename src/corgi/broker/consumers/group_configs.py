@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import NamedTuple
 
+from corgi.base.backoff import Backoff
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import OK, TIMEOUT
 from corgi.base.ids import GROUPS, GroupId, TopicId
@@ -48,7 +49,7 @@ from corgi.core.state.consumer_groups import ABSENT, encode_group
 from corgi.core.state.coordinators import kept_in
 
 REFRESH_S = 1.0  # how long settings are cached when another node hosts their Paxos group
-RETRY_S = 0.05
+RETRY_S = (0.05, 0.1)
 RETRY_FOR_S = 10.0
 
 _DEFAULTS = settings_of({})
@@ -144,11 +145,11 @@ class GroupConfigs:
     async def configure(self, name: str, changes: Changes, *, validate_only: bool = False) -> None:
         """Apply all of the changes or none. Retries while another change gets in first."""
         check_group_name(name)
-        deadline = Deadline(self._host, RETRY_FOR_S)
+        deadline, backoff = Deadline(self._host, RETRY_FOR_S), Backoff(*RETRY_S, self._host.random.random)
         while (failure := await failure_of(self._attempt(name, changes, validate_only=validate_only))) is not None:
             if failure.code != "unsettled" or deadline.passed:
                 raise failure
-            await self._sleeps.sleep(RETRY_S)
+            await self._sleeps.sleep(backoff.next())
 
     async def _attempt(self, name: str, changes: Changes, *, validate_only: bool) -> None:
         home = self._home(name)

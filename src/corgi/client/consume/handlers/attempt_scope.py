@@ -12,6 +12,9 @@ So the references to the task are counted around each step, during which the eve
 leaves another number behind, the task is *exposed*: it ends with the attempt, and the worker continues in a new one.
 The runner's handler timeout holds one reference, which is left out. No frame of the runner that began before a step may
 release another one during it, or two changes could cancel out.
+
+A task for each attempt would need no counting. It costs about 8 µs more on CPython 3.11 with uvloop, which doubles a
+worker's CPU time for a quick job.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ committed. If that fails, or the process dies, the relay of a worker sends them.
 from __future__ import annotations
 
 import logging
+import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -17,6 +18,7 @@ from django.db import Error, connections, transaction
 
 from corgi import Corgi, CorgiError
 from corgi._internal import Draft, limits
+from corgi.base.backoff import Backoff
 from corgi.contrib.django.outbox.statements import Statements
 from corgi.contrib.jobs import ProcessClient, is_transient
 from corgi.contrib.jobs.connection import RETRY_S
@@ -69,13 +71,14 @@ class Outbox:
 
     def _prepare_patiently(self, drafts: Drafts) -> list[str]:
         """Repeat with new rows, because a cluster that replaces this one would not know the topics of the old ones."""
+        backoff = Backoff(RETRY_S / 4, RETRY_S, random.random)
         while True:
             try:
                 return self._prepare(drafts)
             except CorgiError as error:
                 if current_task.get() is None or not is_transient(error):
                     raise
-            time.sleep(RETRY_S)
+            time.sleep(backoff.next())
 
     def _prepare(self, drafts: Drafts) -> list[str]:
         identity = f"{self.statements.identity()}-{self.statements.boot()}"
