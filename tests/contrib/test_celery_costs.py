@@ -11,6 +11,7 @@ from celery import states
 from corgi._internal import publish_first
 from corgi.client.core.client import Client
 from corgi.contrib import jobs
+from corgi.contrib.celery.errors import ResultNotRead
 from corgi.contrib.jobs import settlements
 from corgi.contrib.jobs.settlements import BUSY_LINGER_S, BUSY_TASKS, LINGER_S, Settlements
 from corgi.wire.lookup_messages import LookUpKey, PublishFirst
@@ -104,7 +105,7 @@ def test_group_can_be_saved_again(backend):
 
 @pytest.mark.long
 def test_waiting_for_a_result_takes_one_read(backend, costs, monkeypatch):
-    key, results = backend.get_key_for_task("task"), backend._results
+    key, results = backend.get_key_for_task("task"), backend._results(ResultNotRead)
     value, newest = backend.encode({"status": states.SUCCESS, "result": 7}).encode(), results.newest
 
     async def store_afterwards(mq, *arguments, **options):

@@ -158,6 +158,14 @@ def check_function():
     assert double.sync.job(job_id).result(PATIENCE_S) == 42
 
 
+def check_failed_client_start():
+    """The task is committed, so an error would make the caller enqueue it again."""
+    failing = patch.object(process_client, "ProcessClient", side_effect=corgi.CorgiError("timeout"))
+    with failing, patch("django.db.backends.base.base.logger") as logger:
+        note.enqueue("left to another relay")
+    assert (unsent(), len(logger.method_calls)) == (2, 1)
+
+
 def check():
     call_command("migrate", verbosity=0)
     call_command("makemigrations", "corgi_stored_outbox", check=True, verbosity=0)
@@ -185,6 +193,7 @@ def check():
     check_burst()
 
     process_client.close_clients()  # and with them the worker's relay
+    check_failed_client_start()
     waiting = note.enqueue("sent by the application")
     eventually_sync(lambda: not unsent())
     assert note.get_result(waiting.id).status == "READY"

@@ -32,6 +32,7 @@ from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
 T = TypeVar("T")
+Failure = type[ResultNotRead | ResultNotStored]
 READS_AT_ONCE = 500
 INTERVAL_S = 0.5  # between calls of `on_interval`
 PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large chord header
@@ -129,11 +130,11 @@ class CorgiBackend(private.Backend):
             return None
         with suppress(KeyError):
             return self._read_ahead.pop(key)
-        results = self._results
+        results = self._results(ResultNotRead)
         return self._read(lambda mq: results.get(mq, key))
 
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
-        results = self._results
+        results = self._results(ResultNotRead)
         values: list[bytes | None] = []
 
         async def read(mq: Corgi) -> list[bytes | None]:
@@ -144,7 +145,7 @@ class CorgiBackend(private.Backend):
         return self._read(read, progress=values.__len__)
 
     def set(self, key: bytes, value: str | bytes, expires_s: float | None = None) -> None:
-        results = self._results
+        results = self._results(ResultNotStored)
         self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
@@ -152,7 +153,7 @@ class CorgiBackend(private.Backend):
         if key != _key_being_stored.get():  # a group
             self.set(key, value)
             return
-        results = self._results
+        results = self._results(ResultNotStored)
         expires_s = self._failure_expires if state == states.FAILURE else None
         is_first_state = key != self._last_key
         self._last_key = key
@@ -164,7 +165,7 @@ class CorgiBackend(private.Backend):
             self.set(key, value, expires_s)
 
     def delete(self, key: bytes) -> None:
-        results = self._results
+        results = self._results(ResultNotStored)
         timeout_s = None if self._serves_worker() else min(self._cluster.publish_timeout_s, FORGET_S)
         limit = limits.PUBLISHES if timeout_s is None else limits.each_request(timeout_s)
         self._call(lambda mq: results.delete(mq, key, timeout_s=timeout_s), ResultNotStored, limit)
@@ -238,7 +239,8 @@ class CorgiBackend(private.Backend):
         waiting = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         interval_s = interval or INTERVAL_S
-        with closing(Watch(self._cluster.client, self._results, list(waiting), deadline)) as watch:
+        client, results = self._client(ResultNotRead), self._results(ResultNotRead)
+        with closing(Watch(client, results, list(waiting), deadline)) as watch:
             first_wait_s = 0 if max_iterations else min(interval_s, deadline - time.monotonic())
             changes = watch.current(history=on_message is not None, wait_s=first_wait_s)
             while True:
@@ -350,19 +352,19 @@ class CorgiBackend(private.Backend):
 
     # Internals
 
-    @property
-    def _results(self) -> jobs.ResultStore:
-        return self._shared(_worker_store, self._cluster.results, self.expires)
+    def _client(self, failure: Failure) -> jobs.ProcessClient:
+        try:
+            return self._cluster.client
+        except CorgiError as error:
+            raise failure.of(error) from None
+
+    def _results(self, failure: Failure) -> jobs.ResultStore:
+        return _shared(self._client(failure), _worker_store, self._cluster.results, self.expires)
 
     @property
     def _chords(self) -> Chords:
-        return self._shared(Chords, self._cluster.client, self._cluster.chords, self._chords_expire)
-
-    def _shared(self, kind: Callable[..., T], *arguments: object) -> T:
-        """Return an object for the whole process. Celery creates a backend for each thread and greenlet."""
-        shared, key = self._cluster.client.shared, (kind, *arguments)
-        found: T = shared.get(key) or shared.setdefault(key, kind(*arguments))
-        return found
+        client = self._client(ResultNotStored)
+        return _shared(client, Chords, client, self._cluster.chords, self._chords_expire)
 
     def _read(self, function: Callable[[Corgi], Awaitable[T]], progress: Callable[[], object] = lambda: None) -> T:
         if (deadline := _read_deadline.get()) < math.inf:
@@ -375,13 +377,8 @@ class CorgiBackend(private.Backend):
     def _store_chord(self, function: Callable[[Corgi], Awaitable[T]], *, finished: bool = False) -> T:
         return self._persist(lambda: self._write(function), finished=finished)
 
-    def _call(
-        self,
-        function: Callable[[Corgi], Awaitable[T]],
-        failure: type[ResultNotRead | ResultNotStored],
-        limit: limits.Limit,
-    ) -> T:
-        client = self._cluster.client
+    def _call(self, function: Callable[[Corgi], Awaitable[T]], failure: Failure, limit: limits.Limit) -> T:
+        client = self._client(failure)
         client.connection.serves_tasks |= self._serves_worker()
         wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)
 
@@ -425,6 +422,13 @@ class CorgiBackend(private.Backend):
         """Return whether a worker is calling. It may have loaded this backend only for its first task."""
         task = self.app.current_worker_task
         return self.in_worker or (task is not None and not task.request.is_eager)
+
+
+def _shared(client: jobs.ProcessClient, kind: Callable[..., T], *arguments: object) -> T:
+    """Return an object for the whole process. Celery creates a backend for each thread and greenlet."""
+    shared, key = client.shared, (kind, *arguments)
+    found: T = shared.get(key) or shared.setdefault(key, kind(*arguments))
+    return found
 
 
 def _worker_store(topic: str, expires_s: float | None) -> jobs.ResultStore:

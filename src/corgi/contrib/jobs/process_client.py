@@ -33,7 +33,7 @@ from corgi.contrib.jobs.tokens import hashable_token
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
 CLOSE_S = 5.0  # how long a process that exits waits for its pending acknowledgements and messages
-START_S_MIN = 1.0  # how long a caller waits for a new thread, if `connect_timeout` is shorter
+START_S = 60.0  # a new thread that needs longer is deadlocked, as by a lock that its caller holds
 
 _clients: dict[Hashable, ProcessClient] = {}
 _inherited: list[ProcessClient] = []
@@ -155,7 +155,7 @@ class ProcessClient:
         started: Call[tuple[asyncio.AbstractEventLoop, Calls]] = Call(self._new_waiter())
         with closing(started.waiter):
             green.start_thread(lambda: self._run(started), green=self.green)
-            if not started.waiter.wait(max(self.connection.client_options.connect_timeout_s, START_S_MIN)):
+            if not started.waiter.wait(START_S):
                 started.is_abandoned = True
                 raise CallAbandonedError(
                     "timeout", "the client's thread has not started; nothing was sent", in_doubt=False

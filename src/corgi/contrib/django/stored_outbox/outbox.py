@@ -73,7 +73,8 @@ class StoredOutbox:
             if not connection.commit_on_exit:  # Django does not report a manual commit
                 return
             if self._relays:
-                transaction.on_commit(lambda: self.relay().expect(), using=self._alias)
+                # An error is only logged, because the rows are committed, and a later relay sends them.
+                transaction.on_commit(lambda: self.relay().expect(), using=self._alias, robust=True)
             transaction.on_commit(committed, using=self._alias)
 
     def relay(self) -> ThreadedRelay:
