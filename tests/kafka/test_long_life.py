@@ -42,6 +42,10 @@ SHRUNK = {
     "core.state.catalog.JOURNAL_MAX": 20,
     "core.state.transaction_records.IDS_KEPT": 10,
     "core.state.transaction_records.IDS_MAX": 20,
+    "core.log.slots.BLOCK_BITS": 4,
+    "core.log.slots.BLOCK_SLOTS": 16,
+    "core.log.slots._MASK": 15,
+    "core.log.slots._SPARSE": 4,
     "core.state.index.BLOCK_BATCHES": 16,
     "core.state.blocks.BLOCK_BATCHES": 16,
     "broker.topics.retention.system_bytes": small_history,
@@ -49,6 +53,7 @@ SHRUNK = {
     "broker.service.expiring_cache.ENTRIES_MAX": 10,
 }
 TIMELINE = {"Timeline._slots", "Timeline._times", "LOG_TIME"}  # at most 1,024 marks, which cannot be shrunk
+SLOT_TABLES = ("SlotTable._blocks", "SlotTable._pages")
 SHRUNK_WITH_EXPIRY = {"broker.consumers.coordinator.GROUPS_MAX": 30, "core.state.cursors.CURSORS_MAX": 30}
 
 
@@ -64,6 +69,7 @@ class Life:
         self.returning_producer = self.kafka.producer("returning")
         self.topic = self.kafka.topic
         self.committed = -1
+        self._last_slots = []  # after each round
         cluster.run(self._create_topics())
 
     @property
@@ -85,6 +91,7 @@ class Life:
         self.wait(1.0)
         self.cluster.leap(ROUND_DAYS * DAY_S)
         self.wait(3.0)
+        self._last_slots.append([group.slots.last for group in self.process.node.groups])
 
     def _call(self, request):
         options = KafkaOptions({LISTENER: {1: ("127.0.0.1", 9091)}})
@@ -155,11 +162,11 @@ class Life:
                     tx.publish(self.topic, str(number), partition=partition)
 
     def tables(self):
-        """The slot table moves entries from its blocks to its pages, so those count as one."""
-        entries = Census([self.process.node, self.mq, self.returning_mq]).entries
-        for column in ("positions", "lengths", "counts", "checksums"):
-            entries[f"_Block.{column}"] += entries.pop(f"_Page.{column}", 0)
-        entries.pop("_Page.numbers", None)  # as long as the other columns
+        """Count the entries. A slot table keeps recent slots until some later snapshot, so only its others count."""
+        entries = Census([self.process.node, self.mq, self.returning_mq], skipped=SLOT_TABLES).entries
+        for group, last in zip(self.process.node.groups, self._last_slots[-YEAR // 2], strict=True):
+            entries["live slots"] += group.slots.live_values + group.slots.missing
+            entries["old slots"] += sum(len(run.slots) for run in group.slots.runs(last))
         return entries
 
     def snapshot_bytes(self):
