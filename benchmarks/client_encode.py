@@ -148,7 +148,7 @@ async def publishing(size: int, count: int) -> None:
 async def codec(size: int, count: int) -> None:
     records = [(None, os.urandom(size), [], 1_700_000_000_000) for _ in range(count)]
     batch = encode_batch(records)
-    delivery = Delivery(0, memoryview(batch), 0, count, -1, count)  # type: ignore[arg-type]
+    delivery = Delivery(0, memoryview(batch), 0, count, count)  # type: ignore[arg-type]
 
     async def encode() -> None:
         encode_batch(records)

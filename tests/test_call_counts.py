@@ -362,7 +362,7 @@ async def test_calls_per_submitted_job(virtual_cluster) -> None:
 
 def test_calls_per_consumed_message() -> None:
     batch = encode_batch([(None, b"x" * 100, [], 1_700_000_000_000)] * MANY)
-    delivery = Delivery(0, memoryview(batch), 0, MANY, -1, MANY)  # type: ignore[arg-type]
+    delivery = Delivery(0, memoryview(batch), 0, MANY, MANY)  # type: ignore[arg-type]
     work = Work()
     with work.counted():
         assert len(messages_of("t", delivery)) == MANY

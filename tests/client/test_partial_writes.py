@@ -6,7 +6,6 @@ import pytest
 from write_calls import RESULTS, G, jobs
 
 import corgi
-from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import OVERLOADED, CorgiError
 from corgi.broker.paxos_groups import proposals
@@ -65,13 +64,12 @@ async def cancel_batch(mq):
     return [mq.job(one) for one in batch.jobs], batch.cancel_jobs
 
 
-@pytest.mark.parametrize("commands", [0, 1])
-@pytest.mark.parametrize(
-    "scene", [purge_timers, purge_jobs, cancel_tasks, cancel_job, purge_key, replace_delayed_job, cancel_batch]
-)
+SCENES = [purge_timers, purge_jobs, cancel_tasks, cancel_job, purge_key, replace_delayed_job, cancel_batch]
+
+
+@pytest.mark.parametrize(("scene", "commands"), [*[(scene, 0) for scene in SCENES], (purge_timers, 1)])
 async def test_request_is_refused_only_before_its_first_portion(virtual_cluster, monkeypatch, scene, commands):
     monkeypatch.setattr(timer_purge, "CANCELLED_TOGETHER", 1)
-    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + 1)  # so that each ending takes two commands
     mq = await corgi.connect(virtual_cluster.servers, request_timeout=2)
     await mq.topics.create("t", partitions=1, **RESULTS)
     submitted, call = await scene(mq)

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_worker, until
 
-from corgi.base import levels
 from corgi.base.limits import KIB
 from corgi.broker.storage.rewrite_plan import RewritePlan
 from corgi.broker.storage.space_use import SpaceUse
@@ -198,13 +197,6 @@ async def test_due_timers_leave_space_for_results(virtual_cluster):
 
     run_worker(mq.run(handle, "reports", group="workers", results=True))
     assert await job.result(timeout="30s") == b"done"
-
-
-async def test_history_is_kept_while_consumers_cannot_use_the_reserve(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(levels, "RESERVE_REPORTS", levels.NEWEST + 1)
-    mq = await connect_with_topics(virtual_cluster)
-    await fill_up(mq)
-    assert all(node.disk_space.restricted and not node.disk_space.history_limits() for node in nodes(virtual_cluster))
 
 
 @pytest.mark.virtual_cluster(nodes=1, groups=1, segment_bytes=256 * KIB, snapshot_segments=1)

@@ -1,4 +1,4 @@
-"""The object store's owner: nothing is committed or deleted without proof, also below feature level 6."""
+"""The object store's owner: nothing is committed or deleted without proof."""
 
 import asyncio
 
@@ -27,7 +27,6 @@ from object_support import (  # noqa: F401 - two are fixtures
 )
 
 import corgi
-from corgi.base import levels
 from corgi.base.objects import FIRST_OWNED_SERIAL, object_slot
 from corgi.broker.objects.cleanup import ORPHAN_HOLDS
 from corgi.broker.objects.custody import CHECK_S
@@ -40,13 +39,6 @@ HOLD_S = 40.0
 ONE_NODE = {"nodes": 1, "groups": 1, "object_bytes": OBJECT_BYTES}
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(**ONE_NODE)]
-
-
-@pytest.fixture(params=[5, 6], ids=["level-5", "level-6"])
-def level(request, monkeypatch):
-    """Must come before the fixtures that start the cluster."""
-    monkeypatch.setattr(levels, "NEWEST", levels.Level(request.param))
-    return request.param
 
 
 def displace(bucket):
@@ -63,7 +55,7 @@ def add_stranger(bucket, slot):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_messages_stay_on_the_disk_while_the_mount_is_gone(level, mq, virtual_cluster, bucket, restarts):
+async def test_messages_stay_on_the_disk_while_the_mount_is_gone(mq, virtual_cluster, bucket, restarts):
     messages = await history(mq, virtual_cluster)
     objects = referenced(virtual_cluster)
     bucket.mounted[1] = Contents(bucket.now_ms)
@@ -81,7 +73,7 @@ async def test_messages_stay_on_the_disk_while_the_mount_is_gone(level, mq, virt
     assert await finding_codes(mq) == set()
 
 
-async def test_upload_during_a_moment_without_the_mount_is_not_committed(level, mq, virtual_cluster, bucket):
+async def test_upload_during_a_moment_without_the_mount_is_not_committed(mq, virtual_cluster, bucket):
     await history(mq, virtual_cluster)
     objects = referenced(virtual_cluster)
     bucket.blinking = 1.0
@@ -91,7 +83,7 @@ async def test_upload_during_a_moment_without_the_mount_is_not_committed(level, 
 
 
 @pytest.mark.virtual_cluster(nodes=1, groups=2, object_bytes=OBJECT_BYTES)
-async def test_first_upload_of_a_group_needs_the_store_of_the_others(level, mq, virtual_cluster, bucket):
+async def test_first_upload_of_a_group_needs_the_store_of_the_others(mq, virtual_cluster, bucket):
     await history(mq, virtual_cluster)
     below = bucket.mounted[1] = Contents(bucket.now_ms)
     below.objects = {name: b"" for name in bucket.objects if "/nodes/" in name}  # from a start before the mount
@@ -191,7 +183,7 @@ async def test_store_without_the_objects_is_taken_over_only_by_force(mq, virtual
 
 
 @pytest.mark.virtual_cluster(**ONE_NODE, object_hold_s=HOLD_S)
-async def test_new_process_deletes_only_its_own_uploads_at_first(level, mq, virtual_cluster, bucket):
+async def test_new_process_deletes_only_its_own_uploads_at_first(mq, virtual_cluster, bucket):
     await history(mq, virtual_cluster)
     earlier = in_store(bucket)
     await restart_all(virtual_cluster)
@@ -216,31 +208,6 @@ async def test_orphan_is_deleted_only_after_its_grace_period(mq, virtual_cluster
     await asyncio.sleep(4)
     sweep_now(virtual_cluster)
     await eventually(lambda: name not in bucket.objects)
-
-
-@pytest.mark.parametrize("level", [5], indirect=True)
-async def test_upgrade_adopts_the_store_but_not_the_later_uploads_of_an_original(
-    level, mq, virtual_cluster, bucket, monkeypatch
-):
-    messages = await history(mq, virtual_cluster)
-    first, *_, last = in_store(bucket)
-    orphan, of_original = add_stranger(bucket, first - 1), add_stranger(bucket, last + 10_000)
-    sweep_now(virtual_cluster)
-    await asyncio.sleep(10)
-    assert orphan in bucket.objects
-    assert not [name for name in bucket.objects if name.endswith("/owner")]
-    with pytest.raises(corgi.CorgiError, match="feature level 6"):
-        await change(mq, virtual_cluster, StoreAction.TAKE_OVER)
-    monkeypatch.setattr(levels, "NEWEST", levels.OWNED_STORE)
-    await restart_all(virtual_cluster)
-    await eventually(lambda: nodes(virtual_cluster)[0].meta.level == levels.OWNED_STORE)
-    await publish(mq)
-    await offloaded(mq, virtual_cluster)
-    sweep_now(virtual_cluster)
-    await eventually(lambda: orphan not in bucket.objects)
-    assert of_original in bucket.objects
-    assert (await report(mq, virtual_cluster)).standing == "owned"
-    assert (await stored(mq))[:MESSAGES] == messages
 
 
 async def test_renewal_whose_answer_is_lost_does_not_displace_the_cluster(mq, virtual_cluster, bucket):

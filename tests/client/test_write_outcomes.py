@@ -9,7 +9,6 @@ import pytest
 from write_calls import FORMS, NOT_WRITES, TIMEOUT_S, WRITES, a_group, offsets
 
 import corgi
-from corgi.base import levels
 from corgi.base.errors import IN_DOUBT_CODES, CorgiError
 from corgi.broker.paxos_groups import proposals
 from corgi.wire.writes import is_write
@@ -257,19 +256,8 @@ async def test_every_public_call_is_in_the_table_or_is_not_a_write(virtual_clust
     assert sorted(calls ^ listed) == [], "add it to WRITES or NOT_WRITES in write_calls.py"
 
 
-@pytest.mark.parametrize(
-    ("needed_level", "refusing", "in_doubt"),
-    [
-        (levels.ORDERED_RESETS, {0}, False),  # the consumer group's home, which decides
-        (levels.ORDERED_RESETS, {1}, True),
-        (levels.NEWEST + 1, {0}, True),
-        (levels.NEWEST + 1, {0, 1}, False),
-    ],
-)
-async def test_reset_is_refused_only_if_no_partition_moves(
-    virtual_cluster, monkeypatch, needed_level, refusing, in_doubt
-):
-    monkeypatch.setattr(levels, "ORDERED_RESETS", needed_level)
+@pytest.mark.parametrize(("refusing", "in_doubt"), [({0}, False), ({1}, True)])  # 0 is the home, which decides
+async def test_reset_is_refused_only_if_no_partition_moves(virtual_cluster, monkeypatch, refusing, in_doubt):
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("t", partitions=2)
     await a_group(mq, "t")

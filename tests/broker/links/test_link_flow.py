@@ -4,11 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FRAME_BYTES_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.links.links import COPY_FLIGHTS_MAX, PACED_VERSION, Links
+from corgi.broker.links.links import COPY_FLIGHTS_MAX, Links
 from corgi.broker.links.parts import Reassembly, last_part
 from corgi.broker.links.transit import MARKS_MAX
 from corgi.broker.links.unsynced import UnsyncedRecords
@@ -29,13 +28,13 @@ def accept(group, slot=1):
 class Wire:
     """The port and the clock of a node, with a peer that receives ``bytes_per_s`` and reports its count."""
 
-    def __init__(self, bytes_per_s=1_000_000, level=levels.NEWEST, version=PACED_VERSION):
+    def __init__(self, bytes_per_s=1_000_000):
         self.time = 100.0
         self.bytes_per_s = bytes_per_s
         self.queued = self.received = 0
         self.frames = []
-        self.links = Links(self, self, OPTIONS, lambda: level)
-        self.links.connected(PEER, version)
+        self.links = Links(self, self, OPTIONS)
+        self.links.connected(PEER)
         self.run(0.1)
 
     def now(self):
@@ -157,24 +156,6 @@ def test_each_group_keeps_its_order_and_its_bytes(sends):
     assert wire.links.gauges()["link_waiting_bytes"] == 0
 
 
-def test_no_parts_are_sent_below_their_feature_level():
-    wire = Wire(level=levels.LINK_PARTS - 1)
-    wire.saturate()
-    for slot in range(2):
-        wire.links.send(PEER, accept(0, slot), bytes(MIB))
-    assert len(wire.frames) == 1
-    wire.run(3.0)
-    assert [message for message, _ in wire.frames] == [accept(0, 0), accept(0, 1)]
-
-
-def test_peer_of_an_older_release_gets_everything_at_once_and_keeps_its_timeouts():
-    wire = Wire(version=PACED_VERSION - 1)
-    for slot in range(8):
-        wire.links.send(PEER, accept(0, slot), bytes(MIB))
-    assert len(wire.frames) == 8
-    assert wire.links.is_answered(PEER, wire.time)
-
-
 def test_stuck_link_keeps_a_bounded_number_of_copies():
     wire = Wire(0)
     payload = bytes(MIB)
@@ -191,7 +172,7 @@ def test_lost_connection_drops_what_waits_and_allows_repeats():
     wire.run(STEP_S * (MARKS_MAX + 10))
     assert not wire.links.is_answered(PEER, sent_at)
     wire.links.lost(PEER)
-    wire.links.connected(PEER, PACED_VERSION)
+    wire.links.connected(PEER)
     assert not wire.links.crowded
     assert wire.links.is_answered(PEER, sent_at)
 

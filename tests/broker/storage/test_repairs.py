@@ -187,16 +187,6 @@ def test_values_of_unknown_length_are_requested_singly() -> None:
     assert all(isinstance(question, ReadSlot) for _, question in missing.asked)
 
 
-def test_a_peer_of_an_older_release_is_asked_for_one_value_at_a_time() -> None:
-    missing = _Missing(80)
-    for peer in (ONE, THREE):
-        missing.node.peer_connected(peer, bytes([peer]) * 16, 1)
-    missing.lose()
-    missing.cluster.run(0.1)
-    assert len(missing.asked) == 80
-    assert all(isinstance(question, ReadSlot) for _, question in missing.asked)
-
-
 def test_repair_reply_size_is_bounded() -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.3)

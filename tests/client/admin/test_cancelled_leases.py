@@ -12,7 +12,6 @@ from steering_support import G, Worker, fail_over, hang_after_the_write, jobs_in
 import corgi
 from corgi import Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
-from corgi.base import levels
 from corgi.broker.queues.endings import Endings
 from corgi.client.transport.requests import route_of
 from corgi.core.state import dedup
@@ -83,17 +82,6 @@ async def test_stream_blocks_its_key_although_the_deduplication_table_is_full(mq
         assert await next_offsets(mq, name, 20, lender) == []
         assert await mq.leases.settle(name, [Verdict(leased.receipt, "ack")]) == [None]
         assert await next_offsets(mq, name, 5, lender) == [1]
-
-
-async def test_cancellation_from_before_level_6_outlasts_a_failover(mq, name, virtual_cluster, monkeypatch):
-    await topic_with(mq, name, *JOBS)
-    async with stream_with_job(mq, name) as (lender, _):
-        with monkeypatch.context() as patch:
-            patch.setattr(levels, "SETTLEMENT_FIELDS", levels.NEWEST + 1)
-            assert (await mq.jobs.cancel(f"{name}/0@0", **G)).running
-            await asyncio.sleep(1)
-        await fail_over(virtual_cluster, mq, name)
-        assert await next_offsets(mq, name, 20, lender) == []
 
 
 async def test_next_leader_cancels_the_handler_without_the_operator(mq, name, virtual_cluster, monkeypatch):

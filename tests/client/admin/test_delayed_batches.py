@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from steering_support import G, fail_over, jobs_in
 
-from corgi.base import levels
 from corgi.base.records import encode_batch
+from corgi.broker.service import delay_headers
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.messages import Produce, ProduceReply
 
@@ -31,7 +31,9 @@ async def test_action_on_one_job_spares_its_batch(mq, name, virtual_cluster, mon
     due_ms = int(virtual_cluster.wall() * 1000) + 60_000
     with monkeypatch.context() as patch:
         if stored_by == "release 0.5.0":
-            patch.setattr(levels, "SPLIT_TIMERS", levels.NEWEST + 1)
+            patch.setattr("corgi.broker.delays.splitting._has_delay_headers", lambda _: False)
+            batches_of = delay_headers._timer_batches
+            patch.setattr(delay_headers, "_timer_batches", lambda *timers: batches_of(*timers)[:1])  # without the split
         await produce(mq, name, range(5), due_ms, codec)
         await produce(mq, name, [5], due_ms, codec)
         await asyncio.sleep(10)

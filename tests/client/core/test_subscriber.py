@@ -279,11 +279,11 @@ def test_latest_asks_for_the_end_first() -> None:
     assert reader.attach(41).offset == 41
 
 
-def test_start_time_skips_older_records_in_the_first_batch() -> None:
+def test_start_time_begins_at_the_offset_that_the_node_finds() -> None:
     reader = Reader(Start("time", 50))
     question = reader.request(m.ListOffsets)
     assert question.message.partitions == ((TOPIC, 0, 50),)
-    question.reply(m.ListOffsetsReply(((0, Offset(10), 60),)))
+    question.reply(m.ListOffsetsReply(((0, Offset(11), 60),)))
     reader.cluster.settle()
     reader.attach()
     batch = encode_batch([(None, b"old", (), 40), (None, b"new", (), 60), (None, b"late", (), 45)])
@@ -319,15 +319,6 @@ def test_earliest_follows_the_log_start_until_a_batch_arrives() -> None:
     overtake()
     assert reader.subscription.error is not None
     assert reader.subscription.error.code == "offset-out-of-range"
-
-
-def test_a_time_that_finds_a_marker_skips_nothing_after_it() -> None:
-    reader = Reader(Start("time", 50))
-    reader.request(m.ListOffsets).reply(m.ListOffsetsReply(((0, Offset(10), 60),)))
-    reader.cluster.settle()
-    reader.attach()
-    reader.push(batch_of(11, b"late", timestamp=30), start=10)
-    assert reader.read() == [(11, b"late")]
 
 
 def test_offset_out_of_range_is_reported() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.base import levels
+from corgi.broker.transactions.prepared_keys import prepared_keys
 
 
 async def first(mq: corgi.Corgi, topic: str, count: int = 1) -> list[bytes]:
@@ -39,7 +39,8 @@ async def test_id_applies_to_one_partition_across_the_activation(mq, name, monke
     """Without ``is_earlier``, the repetition reaches a node that has yet to learn of the level."""
 
     async def prepare(partition, *, is_active):
-        monkeypatch.setattr(levels, "PARTITION_PREPARED_IDS", levels.NEWEST + (not is_active))
+        order = 1 if is_active else -1  # an earlier release stores the message under the other key
+        monkeypatch.setattr("corgi.broker.transactions.prepared.prepared_keys", lambda *of: prepared_keys(*of)[::order])
         return await mq.prepare(name, b"", producer=name, partition=partition, id="\U0001f415" * 249, timestamp=0)
 
     await mq.topics.create(name, partitions=2)

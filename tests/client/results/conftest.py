@@ -7,8 +7,7 @@ from corgi.base import levels
 
 @pytest.fixture
 def inferred_endings(monkeypatch):
-    """Make the nodes store and report endings as they do below feature level 9."""
-    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + 1)
+    """Make the nodes record no endings, as in the logs of earlier releases."""
     monkeypatch.setattr(levels, "RECORDED_ENDINGS", levels.NEWEST + 1)
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import corgi
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.service import end_notices
@@ -56,15 +56,13 @@ def slots_of(cluster, topic):
         (outlive, None, "expired"),
     ],
 )
-@pytest.mark.parametrize("is_active", [True, False])
-async def test_ending_shares_a_command_from_level_9(virtual_cluster, monkeypatch, end, delay, state, is_active):
-    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + (not is_active))
+async def test_ending_shares_a_command(virtual_cluster, end, delay, state):
     mq = await connected(virtual_cluster, partitions=1)
     job = await mq.submit(TOPIC, b"x", key="key", delay=delay)
     await end(mq, job)
     slots, results = slots_of(virtual_cluster, RESULTS)
     [slot] = slots.pop(results)
-    assert any(slot in others for others in slots.values()) == is_active
+    assert any(slot in others for others in slots.values())
     assert (await job.status()).state == state
 
 
@@ -111,8 +109,7 @@ async def test_purge_that_crosses_a_reset_stores_nothing(virtual_cluster, monkey
     assert ((await job.status()).state, await stored(mq, RESULTS)) == ("skipped", [])
 
 
-@pytest.mark.parametrize("is_active", [True, False])
-async def test_timer_that_fires_first_is_not_cancelled(virtual_cluster, monkeypatch, is_active):
+async def test_timer_that_fires_first_is_not_cancelled(virtual_cluster, monkeypatch):
     async def slow_submit(notices, *arguments, **options):
         monkeypatch.setattr(end_notices.EndNotices, "submit_with", submit_with)
         await notices._host.services.sleeps.sleep(2)
@@ -120,7 +117,6 @@ async def test_timer_that_fires_first_is_not_cancelled(virtual_cluster, monkeypa
 
     submit_with = end_notices.EndNotices.submit_with
     monkeypatch.setattr(end_notices.EndNotices, "submit_with", slow_submit)
-    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + (not is_active))
     mq = await connected(virtual_cluster, partitions=1)
     job = await mq.submit(TOPIC, b"x", delay="1s")
     [timer] = (await mq.timers.list(TOPIC)).next

@@ -30,7 +30,7 @@ def stream_of(keys: list[bytes]) -> tuple[PartitionStream, AssignedUnit]:
     for offset, key in enumerate(keys):
         batch = encode_batch([(key, b"v", [], 1)])
         placed = b"".join((patched_prefix(Offset(offset), len(batch), 0), batch[PREFIX_BYTES:]))
-        deliveries.append(Delivery(0, memoryview(placed), Offset(offset), Offset(offset + 1), -1, Offset(len(keys))))
+        deliveries.append(Delivery(0, memoryview(placed), Offset(offset), Offset(offset + 1), Offset(len(keys))))
     stream = PartitionStream(cast(Shell, None), "t", 0, SLICES_SHARED, lambda _: None)
     stream.subscription = cast(
         Any, SimpleNamespace(take=lambda: deliveries.pop(0) if deliveries else None, error=None, filter="")
@@ -78,10 +78,3 @@ def test_seek_does_not_restart_a_draining_unit() -> None:
     member.streams = streams
     member.seek("t", 0, 0)
     assert going.state is UnitState.DRAINING
-
-
-@pytest.mark.parametrize("open_max", [0, 10])
-def test_a_start_time_skips_old_messages_only_in_the_first_batch(open_max: int) -> None:
-    stream, unit = stream_of([MINE, MINE])
-    unit.not_before_ms = 5
-    assert [message.offset for message in stream.take(open_max)] == [1]
