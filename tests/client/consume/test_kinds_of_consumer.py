@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 import corgi
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -59,12 +58,24 @@ async def test_deleted_group_can_change_its_kind(mq, name):
     assert await subscribe(mq, name) == 1
 
 
-@pytest.mark.known_issue("reset-starts-both-kinds-of-consumer")
-async def test_second_kind_is_refused_after_a_first_reset(mq, name):
+@pytest.mark.parametrize(("own", "other"), [(work, subscribe), (subscribe, work)])
+async def test_first_reset_in_a_topic_keeps_the_groups_kind(mq, name, own, other):
     await create(mq, name)
-    await create(mq, "other")
-    await work(mq, "other")
-    await mq.groups.reset("g", name, "earliest")
-    await work(mq, name)
-    [outcome] = await asyncio.gather(subscribe(mq, name), return_exceptions=True)
-    expect(getattr(outcome, "code", outcome), "inconsistent-protocol")
+    await create(mq, f"{name}-used")
+    await own(mq, f"{name}-used")
+    await mq.groups.reset("g", name, "latest")
+    await mq.publish(name, b"next")
+    with pytest.raises(corgi.CorgiError, match="another group name"):
+        await other(mq, name)
+    assert await own(mq, name) == 1
+
+
+async def test_first_reset_of_a_group_that_the_topic_names_is_for_workers(mq, name):
+    await create(mq, f"{name}-used")
+    await subscribe(mq, f"{name}-used")
+    await mq.topics.create(name, queues=True, keyless=True, cleanup="settled", cleanup_groups=["g"])
+    await mq.publish(name, b"skipped")
+    await mq.groups.reset("g", name, "latest")
+    assert await work(mq, name) == 0
+    with pytest.raises(corgi.CorgiError, match="another group name"):
+        await subscribe(mq, name)

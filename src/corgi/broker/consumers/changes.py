@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
@@ -159,10 +160,17 @@ class GroupChanges:
         cursors: list[Position] = []
         sets: list[Position] = []
         for (topic, partition), offset in {(topic, partition): offset for topic, partition, offset in wanted}.items():
+            has_set, has_cursors = topic in settling, topic in subscribing
             found = self._router.topics.by_id.get(topic)
-            if topic in settling or (topic not in subscribing and found is not None and found.settings.queues):
+            if not (has_set or has_cursors) and found is not None and found.settings.queues:
+                # Starting both kinds of consumer would admit both, so the group's other topics decide.
+                has_set = bool(settling) or name in found.settings.named_groups
+                # Until level 11: the other kind is not refused, and must not miss the reset.
+                if self._host.groups[numbers[topic, partition]].level < levels.SEPARATE_CONSUMERS:
+                    has_set = has_cursors = True
+            if has_set:
                 sets.append((topic, partition, offset))
-            if topic in subscribing or topic not in settling:
+            if has_cursors or not has_set:
                 cursors.append((topic, partition, offset))
         self._check_own([(numbers[one[:2]], SettledKey(name, *one[:2])) for one in sets])
         self._check_not_frozen([topic for topic, _ in numbers])
