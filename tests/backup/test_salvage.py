@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from corgi.base.command import encode_value
+from corgi.base.directory import TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import make_ballot
 from corgi.base.incarnation import FoundingState, Incarnation
@@ -106,3 +108,14 @@ def test_a_rebuilt_folder_keeps_the_spools_and_can_be_recovered_again(tmp_path: 
     assert len(list((paths[0] / SPOOL).iterdir())) == 2
     view = salvage(paths[0]).groups[0].machine.nodes.view
     assert (tuple(view.nodes), view.policy.replicas) == (MEMBERS, 5)
+
+
+@pytest.mark.parametrize(("survivors", "waits"), [(2, True), (3, False)])
+def test_tokens_wait_for_an_operator_if_a_revocation_may_be_lost(tmp_path: Path, survivors: int, waits: bool) -> None:
+    paths = [folder(tmp_path, node, vote(1, 10)) for node in MEMBERS[:survivors]]
+    found = salvage(*paths)
+    meta, token = found.groups[0].machine, TokenRecord(b"d" * 32, "billing", 0)
+    meta.directory = replace(meta.directory, version=1, tokens={token.id: token})
+    with restoring(paths[0], replace=True):
+        found.rebuild(paths[0], 1, {1: NodeRecord("host", 1, ("host", 1), bytes(16))}, SEGMENT_BYTES)
+    assert salvage(paths[0]).groups[0].machine.directory.tokens[token.id].unconfirmed == waits

@@ -67,6 +67,8 @@ def recover(
             say(f"the old data is in {report['replaced']}; keep it until corgi node safe-to-delete accepts it")
         say("next: start this node, and the other members with empty folders and --rejoin or --bootstrap-if-empty")
         say("this node has the only replica until corgi status is healthy")
+        if not report["groups"][0]["complete"]:
+            say("revocations may be lost, so tokens are refused until you check them, and run: corgi token confirm")
     return Exit.OK
 
 

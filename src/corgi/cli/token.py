@@ -156,9 +156,9 @@ def revoke(
 
 @app.command(help_epilogue="")
 def confirm(owner: str | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Accept the tokens of a restored backup, which are refused until then.
+    """Accept the tokens of a restored or recovered cluster, which are refused until then.
 
-    First revoke those in corgi token list that were revoked after the backup was taken.
+    First check corgi token list, and revoke again those whose revocation was lost.
 
     Example: corgi token confirm prometheus
 

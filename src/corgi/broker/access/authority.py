@@ -580,7 +580,7 @@ class Authority:
             if token.id not in self.directory.tokens:
                 return "the token was revoked"
             if self.directory.tokens[token.id].unconfirmed:
-                return "the token is from a restored backup, and waits until an operator runs: corgi token confirm"
+                return "the token predates a restore or a recovery; an operator must run: corgi token confirm"
             if token.topic and not token.group:
                 return "the token names a queue but no consumer group; create another"
         if method in ("none", "recovery") or user in self.policy.users or (user == ANONYMOUS and mode != "required"):

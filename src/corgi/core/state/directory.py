@@ -154,7 +154,7 @@ def feature_of(edit: Edit) -> tuple[str, Level] | None:
 
 
 def with_unconfirmed_tokens(directory: Directory) -> Directory:
-    """Return the directory of a restored backup, which cannot know which of its tokens were revoked later."""
+    """Return the directory after a restore or a recovery, which may lack the latest revocations of tokens."""
     return replace(directory, tokens={key: replace(one, unconfirmed=True) for key, one in directory.tokens.items()})
 
 

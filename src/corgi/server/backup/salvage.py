@@ -25,6 +25,7 @@ from corgi.base.objects import is_object
 from corgi.base.replica_sets import REPLICAS_MAX, ReplicaSet
 from corgi.broker.membership.moves import REPLICAS
 from corgi.broker.paxos_groups.group import Group
+from corgi.core.state.directory import with_unconfirmed_tokens
 from corgi.core.state.machine import Machine
 from corgi.core.state.nodes import NodeRecord, Policy, View
 from corgi.server.backup.layout import live_slots
@@ -106,6 +107,8 @@ class Salvage:
         old = max((_incarnation(one) for one in self.survivors), key=lambda one: len(one.replaces))
         new = Incarnation(os.urandom(16).hex(), (node,), (), old.origin, (*old.replaces, old.id)[-REPLACED_MAX:])
         meta.nodes.commit(self._view(meta.nodes.view, node, members))
+        if not self.groups[0].complete:  # a revocation may be lost
+            meta.directory = with_unconfirmed_tokens(meta.directory)
         for group in self.groups:
             fence_old_clients(group.machine)
             group.machine.objects = group.machine.objects.disowned()
