@@ -11,6 +11,7 @@ from standby_support import job_state_of, take
 
 import corgi
 from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.declarations import Declared, Origin
 from corgi.base.ids import TopicId
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, JobEntry, Progress
 from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
@@ -139,11 +140,13 @@ async def test_invalid_job_state_is_refused_and_stores_nothing(secured):
         (CopiedSchedule("s", encode_batch([(None, b"", (), 0)] * 2)),),
         (GroupControls("g", Controls(rate="fast")),),
         (GroupControls("g", Controls(partitions=0)),),
+        (GroupControls("g", Controls(), Declared((("speed", Origin.UNKNOWN),))),),
+        (GroupControls("g", Controls(), Declared(known=(b"too long for a fingerprint",))),),
         (Progress("", 0, 1, None),),
         (CopiedTimer(b"t", False),) * 3_000,
     ]
     codes = [await write_jobs(admin, admin, info, *items) for items in cases]
-    assert codes == ["corrupt-batch"] + ["invalid-argument"] * 7
+    assert codes == ["corrupt-batch"] + ["invalid-argument"] * 9
     assert await read_jobs(admin, info) == []
 
 

@@ -8,6 +8,7 @@ from state_values import TOPIC, Driver
 
 from corgi.base import errors, job_state, levels
 from corgi.base.command import CommandKind
+from corgi.base.declarations import Declared, Origin
 from corgi.base.ids import Offset
 from corgi.base.job_state import CopiedSchedule, DedupRows, GroupControls, JobEntry, Progress, Reclaimed, Retries
 from corgi.base.mirrors import MirrorEntry
@@ -25,6 +26,7 @@ from corgi.core.state.settled import PIECE, Settled, ranges_of, settle
 from corgi.core.state.settlement_records import SettledKey, Settlement
 from corgi.core.state.snapshot import Capture
 from corgi.mirror.batches import empty_batch
+from corgi.server.backup.memory_groups import without_messages
 
 END = 4 * PIECE
 EDGES = [base + delta for base in range(0, END + 1, PIECE) for delta in (-2, -1, 0, 1, 9) if 0 <= base + delta < END]
@@ -331,3 +333,23 @@ def test_expired_ids_of_both_kinds_are_freed():
         table.check(claim, now_ms, levels.NEWEST, now_ms)
         table.add(claim, 0, now_ms, 0, levels.NEWEST)
     assert 500 <= len(table) < 600
+
+
+DECLARED = Declared((("rate", Origin.OPERATOR),), known=(b"12345678",))
+
+
+@pytest.mark.parametrize("level", [levels.DECLARATIONS - 1, levels.DECLARATIONS])
+def test_origins_are_copied_from_their_level(level):
+    standby = Standby(level)
+    schedule = CopiedSchedule("s", b"m", origin=Origin.TAKEOVER)
+    assert not standby.write(*set_changes("g", Settled(), Settled(declared=DECLARED), 0), schedule)
+    [stored] = standby.machine.schedules.by_key.values()
+    origins = standby.machine.settled.find(SettledKey("g", TOPIC, 0)).declared, stored.origin
+    assert origins == ((DECLARED, Origin.TAKEOVER) if level == levels.DECLARATIONS else (None, Origin.UNKNOWN))
+
+
+def test_backup_of_a_memory_group_keeps_origins():
+    driver, key = Driver(), SettledKey("g", TOPIC, 0)
+    driver.run(CommandKind.PARTITION_OPEN, encode_partition_open(TOPIC, [0], 1, {}))
+    driver.machine.settled.put(key, Settled(declared=DECLARED))
+    assert without_messages(driver.machine).settled.find(key).declared == DECLARED

@@ -12,6 +12,7 @@ from enum import IntEnum
 import msgspec
 from msgspec.structs import replace
 
+from corgi.base.errors import CorgiError
 from corgi.base.queue_controls import LIMITS, NO_CONTROLS, ControlChange, Controls
 
 FINGERPRINT_BYTES = 8
@@ -87,6 +88,15 @@ def inherited(controls: Controls, *, is_started: bool) -> Declared:
     """Return the first record of a consumer group. In one that has run, a ``key_concurrency`` of 1 may be a choice."""
     names = [name for name in LIMITS if _is_set(controls, name) or (is_started and name == "key_concurrency")]
     return Declared(tuple([(name, Origin.UNKNOWN) for name in sorted(names)]))
+
+
+def for_standby(declared: Declared) -> Declared:
+    """Return a record with no declaration in force, since a standby may have only a part of the last takeover."""
+    fits = len(declared.foreign) <= len(LIMITS) and len(declared.known) <= KNOWN_MAX
+    has_limits = all(name in LIMITS for name, _ in declared.foreign)
+    if not (fits and has_limits and all(len(one) == FINGERPRINT_BYTES for one in declared.known)):
+        raise CorgiError("invalid-argument", "the origins of a consumer group's limits are malformed")
+    return Declared(declared.foreign, known=declared.known, scheduled=declared.scheduled)
 
 
 def after_change(declared: Declared, before: Controls, change: ControlChange, origin: Origin) -> Declared:

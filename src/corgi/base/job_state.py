@@ -14,6 +14,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from corgi.base.declarations import Declared, Origin
 from corgi.base.ids import TopicId
 from corgi.base.mirrors import OFFSET_MAX, Results
 from corgi.base.queue_controls import Controls
@@ -72,11 +73,12 @@ class Retries(_Item, frozen=True, tag=2, omit_defaults=True):
     lease_flags: Annotated[tuple[tuple[_Offset, _Flags], ...], Meta(max_length=ROWS_MAX)] = ()
 
 
-class GroupControls(_Item, frozen=True, tag=3):
+class GroupControls(_Item, frozen=True, tag=3, omit_defaults=True):
     """A consumer group's pauses and limits. None means that the group has no progress in the partition."""
 
     group: _Name
     controls: Controls | None
+    declared: Declared | None = None  # who has set the limits (level 11)
 
 
 class CopiedTimer(_Item, frozen=True, tag=4):
@@ -103,6 +105,7 @@ class CopiedSchedule(_Item, frozen=True, tag=5):
     subject: Annotated[str, Meta(max_length=256)] = ""  # as in ``Owner``
     generation: _Offset = 0  # the highest one wins among the copies of a schedule (level 8)
     is_moving: bool = False  # it must not fire before a promoted standby has completed the move (level 8)
+    origin: Origin = Origin.UNKNOWN  # level 11
 
 
 class DedupRows(_Item, frozen=True, tag=6):

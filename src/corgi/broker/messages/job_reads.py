@@ -218,6 +218,7 @@ class JobReads(Service):
         return CopiedSchedule(
             one.name, one.batch, one.cron, one.zone, one.missed, one.next_ms, one.last_ms, owner, int(active), subject,
             generation=0 if one.phase is Phase.STOPPED else one.generation, is_moving=one.phase is not Phase.ACTIVE,
+            origin=one.origin,
         )  # fmt: skip
 
     def _send(self, feed: _Feed, page: _Page) -> None:

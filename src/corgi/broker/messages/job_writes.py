@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from corgi.base import job_state
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import CommandKind
+from corgi.base.declarations import for_standby
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -108,6 +109,7 @@ class JobWrites(Service):
     def _checked(self, client: ClientSession, topic: TopicId, item: Item) -> Item:
         if isinstance(item, GroupControls) and item.controls is not None:
             check_controls(item.controls)
+            return replace(item, declared=item.declared and for_standby(item.declared))
         if not (isinstance(item, CopiedSchedule) and item.batch):
             return item
         if check_plain_batch(memoryview(item.batch)).attributes or len(read_batch(item.batch, checked=True)) != 1:

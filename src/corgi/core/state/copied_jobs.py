@@ -19,6 +19,7 @@ import msgspec
 from corgi.base import errors, job_state, levels
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
+from corgi.base.declarations import Origin
 from corgi.base.decoding import decode_or_none
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
@@ -165,6 +166,8 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
         item = msgspec.structs.replace(item, lease_flags=())
     if isinstance(item, Progress) and state.level < levels.RECORDED_ENDINGS:
         item = msgspec.structs.replace(item, unstarted=None, endings=())
+    if isinstance(item, GroupControls) and state.level < levels.DECLARATIONS:
+        item = msgspec.structs.replace(item, declared=None)
     if isinstance(item, Progress) and item.endings:
         _copy_endings(state, log, item)
     if isinstance(item, Progress | Retries | GroupControls):
@@ -198,7 +201,7 @@ def _copy_endings(state: GroupState, log: PartitionLog, item: Progress) -> None:
 def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: int, elapsed_ms: int) -> Settled | None:
     """Return a set with the item, in a partition that ends at ``end``. Raises CorgiError."""
     if isinstance(item, GroupControls):
-        return None if item.controls is None else settled._replace(controls=item.controls)
+        return None if item.controls is None else settled._replace(controls=item.controls, declared=item.declared)
     if isinstance(item, Progress):
         bits = None if item.bits is None else int.from_bytes(item.bits, "little")
         if bits != 0 and (item.end if bits is None else item.first + bits.bit_length()) > end:
@@ -232,9 +235,10 @@ def _copy_schedule(state: GroupState, log: PartitionLog, item: CopiedSchedule) -
         return
     owner = Owner(item.owner, item.owner_version, item.subject) if item.owner else None
     phase = Phase.PENDING if item.is_moving else Phase.ACTIVE  # not stopped, since its successor may never arrive
+    origin = item.origin if state.level >= levels.DECLARATIONS else Origin.UNKNOWN
     schedule = Schedule(
         log.topic, item.name, log.partition, item.cron, item.zone, item.missed, item.batch, item.next_ms, item.last_ms,
-        state.applied, owner, item.generation, phase,
+        state.applied, owner, item.generation, phase, origin,
     )  # fmt: skip
     state.schedules.copy(schedule)
 

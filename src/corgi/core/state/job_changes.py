@@ -132,8 +132,8 @@ def _ending_changes(group: str, old: EndingRanges, new: EndingRanges) -> Iterato
 
 def set_changes(group: str, old: Settled | None, new: Settled, elapsed_ms: int) -> Iterator[Item | None]:
     """Without ``old``, yield items that turn any set into ``new``."""
-    if old is None or old.controls != new.controls:
-        yield GroupControls(group, new.controls)
+    if old is None or (old.controls, old.declared) != (new.controls, new.declared):
+        yield GroupControls(group, new.controls, new.declared)
     if old is None:
         yield from _all_retries(group, new, elapsed_ms)
     elif old.tries is not new.tries:

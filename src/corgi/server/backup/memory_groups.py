@@ -22,8 +22,8 @@ def without_messages(full: Machine) -> Machine:
             empty.configure(log.config)
     kept.schedules.load(one for one in full.schedules.by_key.values() if (one.topic, one.partition) in kept.partitions)
     for key, settled in full.settled.items():
-        if settled.controls != NO_CONTROLS and (key.topic, key.partition) in kept.partitions:
-            kept.settled.put(key, Settled(controls=settled.controls, unstarted=True))
+        if (settled.controls != NO_CONTROLS or settled.declared) and (key.topic, key.partition) in kept.partitions:
+            kept.settled.put(key, Settled(controls=settled.controls, unstarted=True, declared=settled.declared))
     return kept
 
 
