@@ -195,10 +195,10 @@ async def test_a_broken_heartbeat_link_is_no_lost_node() -> None:
 async def test_a_new_connection_of_a_node_replaces_its_old_one() -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
         await eventually(lambda: machines[2].up(1))
-        again = Machine(options(1, (1, 2), boot=2, incarnation=b"x" * 16))
+        again = Machine(options(1, (1, 2)))
         machines[11] = again
         again.peers.start({NodeId(2): (HOST, machines[2].port)})
-        await eventually(lambda: machines[2].events.incarnations[1] == b"x" * 16)
+        await eventually(lambda: len(machines[2].events.events) >= 3)
         assert machines[2].events.events[:3] == [("connected", 1), ("lost", 1), ("connected", 1)]
 
 

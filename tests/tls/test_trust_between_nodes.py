@@ -13,7 +13,6 @@ from certificate_support import HOUR, dated, mount, secret
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from corgi.base import levels
 from corgi.client.admin.stop_check import check_stop
 from corgi.client.admin.tls_report import summarise
 from corgi.client.admin.trust import distrust
@@ -81,9 +80,9 @@ def test_expiry_is_that_of_the_real_issuer(tmp_path: Path) -> None:
 
 def test_cas_with_one_name_count_as_different(tmp_path: Path) -> None:
     replies = [reply_of(1, identity_of(tmp_path, OLD, OLD)), reply_of(2, identity_of(tmp_path, OLD, OLD))]
-    assert summarise([1, 2], replies, levels.NEWEST, time.time())["next"] == "all connections use TLS"
+    assert summarise([1, 2], replies, time.time())["next"] == "all connections use TLS"
     replies[1] = reply_of(2, identity_of(tmp_path, OLD, OLD, TWIN))
-    assert "trust different CAs" in summarise([1, 2], replies, levels.NEWEST, time.time())["next"]
+    assert "trust different CAs" in summarise([1, 2], replies, time.time())["next"]
 
 
 def test_nodes_that_report_no_ids_are_compared_by_name(tmp_path: Path) -> None:
