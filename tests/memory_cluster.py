@@ -14,13 +14,14 @@ from corgi.base.ids import GroupId, NodeId, Position, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_HOLD_S, RISE_AFTER_S
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
-from corgi.base.records import Record, read_batch
+from corgi.base.records import Record, encode_batch, read_batch
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.fence import Unfenced
 from corgi.core.paxos.catalog import PEER_VERSION
 from corgi.core.paxos.node_messages import Heartbeat
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.producer_names import key_of
 from corgi.lab.sim.disk import read_each
 from corgi.lab.sim.rounds import messages_in
 from corgi.wire.messages import CreateTopic
@@ -474,3 +475,8 @@ class Cluster:
 
 def records_of(wal: MemoryWal, kind: RecordKind) -> Sequence[LogRecord]:
     return [r for r in wal.durable if r.kind is kind]
+
+
+def event(value: bytes = b"v", **producer: int) -> bytes:
+    """Return a batch that `__events` accepts, for ``Cluster.submit``."""
+    return encode_batch([(key_of(0, 0), value, (), 1)], **producer)

@@ -32,7 +32,7 @@ from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
 from corgi.core.paxos.messages import PeerMessage
 from corgi.core.paxos.quorum import Members
-from corgi.core.state.commands import encode_epoch
+from corgi.core.state.commands import encode_epoch, encode_feature_level
 from corgi.core.state.machine import Machine
 from corgi.core.state.outcomes import Outcome
 from corgi.wire import messages as m
@@ -236,8 +236,6 @@ class OneNode:
             )
             for number in range(groups)
         ]
-        for group in self.groups:
-            group.machine.level = SERVED
         self.changes = GroupChanges(self.groups)
         self.meta: Any = self.groups[0].machine
         self.incarnations: dict[NodeId, bytes] = {}
@@ -270,7 +268,8 @@ class OneNode:
         services = self.services
         self.requests = Requests(services.registered, services.supervisor, self, services.router, self.counters)
         for group in self.groups:
-            self.apply(group, [self.command(CommandKind.EPOCH, encode_epoch(self.options.node, Ballot(1)))])
+            epoch = self.command(CommandKind.EPOCH, encode_epoch(self.options.node, Ballot(1)))
+            self.apply(group, [epoch, self.command(CommandKind.FEATURE_LEVEL, encode_feature_level(SERVED))])
             group.machine.take_appended()
             self.requests.leader_changed(group)
         self.wait(1.0)

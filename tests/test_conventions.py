@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 from tools.contracts import find_cycles
 
+from corgi.base import levels
+
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "corgi"
 TOP_LEVEL = (
@@ -349,3 +351,18 @@ def test_test_module_names_are_unique() -> None:
     """pytest imports test modules by base name, so it cannot collect two with the same name."""
     counts = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
     assert [name for name, count in counts.items() if count > 1] == []
+
+
+# They read or write stored data, or let a Paxos group rise through the earlier levels.
+KNOW_EARLY_LEVELS = ("base/", "core/", "server/backup/", "lab/", "broker/replication/fencing", "broker/time/elapsed")
+
+
+def test_only_stored_data_needs_the_levels_up_to_the_served_one() -> None:
+    early = [
+        name for name, level in vars(levels).items() if type(level) is int and levels.FIRST < level <= levels.SERVED
+    ]
+    uses = re.compile(rf"\blevels(?:\.| import .*\b)({'|'.join(set(early) - {'SERVED'})})\b")
+    files = [
+        path for path in SOURCE.rglob("*.py") if not path.relative_to(SOURCE).as_posix().startswith(KNOW_EARLY_LEVELS)
+    ]
+    assert not [line for path in files for line in told(path, iter(uses.findall(text_of(path))))]

@@ -45,6 +45,8 @@ class Partition:
         self.open: dict[int, dict[int, tuple[bytes, bytes | None]]] = {}  # by producer
         self._numbers: dict[int, int] = {}
         self._sequences: dict[int, int] = {}
+        if level < levels.SERVED:
+            self.group.machine.level = level  # as in the log of an earlier release
         self.raise_level(level)
 
     def run(self, kind: CommandKind, body: bytes) -> int:

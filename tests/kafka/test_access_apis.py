@@ -503,7 +503,7 @@ def test_without_rules_everybody_may_do_everything() -> None:
     assert produced(come(world, "bob"), THEIRS, BATCH) == 0
 
 
-def test_rules_are_described_and_unchangeable_below_level_3(world: KafkaNode) -> None:
+def test_rules_are_described(world: KafkaNode) -> None:
     admin = come(world, "admin")
     every = (1, None, 1, None, None, 1, 1)
     told = put(admin, describe_acls, describe_acls.Request(*every))
@@ -513,10 +513,6 @@ def test_rules_are_described_and_unchangeable_below_level_3(world: KafkaNode) ->
         (4, "kafka-cluster", 3, "User:admin", "*"),
     }  # fmt: skip
     assert codes(put(admin, describe_acls, describe_acls.Request(99, None, 1, None, None, 1, 1))) == {42}
-    rule = create_acls.Wanted(2, "x", 3, "User:bob", "*", 3, 3)
-    assert codes(put(admin, create_acls, create_acls.Request((rule, rule)))) == {44}
-    [result] = put(admin, delete_acls, delete_acls.Request((delete_acls.Filter(*every),))).results
-    assert {match.error for match in result.matches} == {44}
 
 
 def test_credentials_are_described_without_secrets(world: KafkaNode) -> None:
@@ -533,7 +529,3 @@ def test_credentials_are_described_without_secrets(world: KafkaNode) -> None:
     assert described() == [(name, 0, both) for name in ("admin", "alice", "bob", "root")]
     assert described("bob", "nobody") == [("bob", 0, both), ("nobody", 91, [])]
     assert described("bob", "bob") == [("bob", 92, [])]
-    upsertion = alter_user_scram_credentials.Upsertion("carol", 1, 4096, b"salt", b"salted")
-    request = alter_user_scram_credentials.Request((alter_user_scram_credentials.Deletion("bob", 1),), (upsertion,))
-    told = put(admin, alter_user_scram_credentials, request)
-    assert [(one.user, one.error) for one in told.results] == [("bob", 44), ("carol", 44)]

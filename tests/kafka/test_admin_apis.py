@@ -9,7 +9,7 @@ import pytest
 from admin_requests import ALTER, CREATE, DESCRIBE, INCREMENTAL, MINUTE, TOPIC, alter, create, created, describe, told
 from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request, versions
 
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.records import encode_batch
 from corgi.broker.kafka.topic_config import Source
 from one_node import START_MS
@@ -57,7 +57,7 @@ def test_each_created_topic_has_its_own_result(world: KafkaNode, client: KafkaCl
     ("topic", "code"),
     [
         ({"name": "with space"}, 17),
-        ({"name": "__system"}, 17),
+        ({"name": "__meta"}, 17),
         ({"name": ""}, 17),
         ({"name": "a", "partitions": 0}, 37),
         ({"name": "a", "partitions": 2**31 - 1}, 37),
@@ -95,14 +95,11 @@ def test_common_kafka_settings_are_accepted(world: KafkaNode, client: KafkaClien
     assert created(client, topic) == [(0, None)]
     made = world.context.topic("a")
     assert made is not None
-    assert (made.partitions, made.config) == (2, {"cleanup": "compact,delete"})
+    assert (made.partitions, made.config["cleanup"]) == (2, "compact,delete")
 
 
-def test_ignored_settings_are_echoed_once_every_node_stores_them(world: KafkaNode, client: KafkaClient) -> None:
+def test_ignored_settings_are_echoed(world: KafkaNode, client: KafkaClient) -> None:
     hints = {"compression.type": "zstd", "compression.zstd.level": "7", "segment.ms": "1000", "local.retention.ms": "5"}
-    assert created(client, {"name": "before", "configs": hints}) == [(0, None)]
-    assert world.context.topic("before").config == {}
-    world.context.node.groups[0].machine.level = levels.NEWEST
     assert created(client, {"name": "after", "configs": {**hints, "retention.ms": "7"}}) == [(0, None)]
     topic = world.context.topic("after")
     assert topic.config == {**hints, "retention_ms": "7"}
@@ -114,9 +111,6 @@ def test_ignored_settings_are_echoed_once_every_node_stores_them(world: KafkaNod
 
 def test_settled_cleanup_and_its_groups_can_be_set(world: KafkaNode, client: KafkaClient) -> None:
     configs = {"corgi.queues": "true", "cleanup.policy": "settled", "corgi.cleanup.groups": "a"}
-    ((error, message),) = created(client, {"name": "jobs", "configs": configs})
-    assert (bool(error), "feature level 3" in (message or "")) == (True, True)
-    world.context.node.groups[0].machine.level = levels.NEWEST
     assert created(client, {"name": "jobs", "configs": configs}) == [(0, None)]
 
     def change(operation: int, value: str) -> int:
@@ -128,7 +122,6 @@ def test_settled_cleanup_and_its_groups_can_be_set(world: KafkaNode, client: Kaf
 
 
 def test_only_reserved_underscore_names_are_refused(world: KafkaNode, client: KafkaClient) -> None:
-    world.context.node.groups[0].machine.level = levels.NEWEST
     assert created(client, {"name": "__connect-offsets"}) == [(0, None)]
     for name in ("__consumer_offsets", "__transaction_state", "__meta"):
         ((error, _),) = created(client, {"name": name})
@@ -251,7 +244,7 @@ def test_incremental_alter_changes_only_its_keys(client: KafkaClient, version: i
     assert change(("retention.ms", 1, None), ("cleanup.policy", 2, "compact"), ("segment.bytes", 0, "100")) == 0
     found = told(client, TOPIC, "a")
     assert found["retention.ms"] == ("-1", 5, False)
-    assert found["cleanup.policy"] == ("compact,delete", 1, False)
+    assert found["cleanup.policy"] == ("delete,compact", 1, False)
     assert found["max.message.bytes"] == ("2000", 1, False)
     assert change(("cleanup.policy", 3, "delete")) == 0
     assert told(client, TOPIC, "a")["cleanup.policy"][0] == "compact"
@@ -376,8 +369,6 @@ def set_default(client: KafkaClient, key: str, value: str | None, broker: str = 
 
 
 def test_cluster_wide_retention_is_the_default_of_new_topics(world: KafkaNode, client: KafkaClient) -> None:
-    assert "feature level" in set_default(client, "log.retention.ms", "5000")[1]
-    world.context.node.groups[0].machine.level = levels.NEWEST
     created(client, {"name": "before"})
     assert set_default(client, "log.retention.ms", "5000") == (0, "")
     assert told(client, BROKER, "") == {"log.retention.ms": ("5000", Source.CLUSTER, False)}

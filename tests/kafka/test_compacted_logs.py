@@ -84,12 +84,10 @@ def table(records: dict[int, Any]) -> dict[bytes, bytes]:
 @example(34692)  # two equal requests in a row, so that the second is answered from the session unless appends wake it
 def test_read_committed_consumers_get_the_committed_table(seed: int) -> None:
     random, world = Random(seed), KafkaNode()
-    part = Partition(world.node, random.choice([3, 4]))
+    part = Partition(world.node)
     slow = CommittedReader(world.client())  # stays in the middle of the log while it is compacted
     for step in range(40):
         part.act(random)
-        if step == 25:
-            part.raise_level(4)
         if random.random() < 0.2:
             before = slow.position
             slow.poll(1)

@@ -34,9 +34,8 @@ def send(client: KafkaClient, *sequences: int, topic: str = "a", producer: int =
     return [produced(client, topic, pair_at(sequence, producer)) for sequence in sequences]
 
 
-@pytest.mark.parametrize("level", [levels.DELAYS, levels.NEWEST])
-def test_producer_continues_from_the_first_batch_that_it_retries(level):
-    kafka = node_at(level)
+def test_producer_continues_from_the_first_batch_that_it_retries():
+    kafka = node_at(levels.NEWEST)
     topic = kafka.node.create("a")
     client = kafka.client()
     assert send(client, 4, 6, 8) == [RETRY] * 3
@@ -73,13 +72,6 @@ def test_spooled_batch_is_stored_after_its_successor_has_continued():
     group = kafka.node.groups[kafka.node.meta.topics.by_id[topic].group_of(0)]
     kafka.node.apply(group, [kafka.node.command(CommandKind.SPOOLED, encode_data([(topic, 0, pair_at(0))]))])
     assert kafka.node.log(topic, 0).end == 4
-
-
-@pytest.mark.parametrize("level", [levels.SPOOLS, levels.EMPTY_PLACEHOLDERS - 1])
-def test_producer_needs_a_new_epoch_where_a_claim_would_hide_spooled_batches(level):
-    kafka = node_at(level)
-    kafka.node.create("a", config=SPOOLING)
-    assert send(kafka.client(), 2, 2) == [Code.UNKNOWN_PRODUCER_ID] * 2
 
 
 def test_connection_watches_a_limited_number_of_partitions(monkeypatch):

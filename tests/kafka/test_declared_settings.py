@@ -6,7 +6,6 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from admin_requests import ALTER, INCREMENTAL, TOPIC, alter, create, created, describe, told
 from benchmarks.brokers.packages import Packages
@@ -17,10 +16,8 @@ from kafka_world import KafkaClient, KafkaNode
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.base.records import read_batch
 from corgi.broker.kafka.topic_config import Source, TopicKeys
 from corgi.broker.kafka.topic_keys import KAFKA_KEYS
-from corgi.core.state.topics import TopicRecord, encode_topic_record
 from corgi.wire.messages import AlterTopic
 from corgi.wire.node_messages import ConfigureCluster
 from process_cluster import ProcessCluster
@@ -162,15 +159,6 @@ def test_topics_with_equal_settings_keep_their_own_texts() -> None:
     first, second = (describe(4, TOPIC, name, ("min.insync.replicas",)) for name in "ab")
     results = client.call(dataclasses.replace(first, resources=first.resources + second.resources)).results
     assert [result.configs[0].value for result in results] == ["1", "2"]
-
-
-def test_nothing_new_is_stored_below_its_level() -> None:
-    client = new_client(Level(levels.DECLARED_SETTINGS - 1))
-    declare(client, {"cleanup.policy": "delete,compact", "min.insync.replicas": "1", "corgi.partitioner": "murmur2"})
-    assert own(client) == {"cleanup.policy": "compact,delete"}
-    assert "declared" not in msgspec.to_builtins(client.world.context.topic("t"))
-    (record,) = read_batch(encode_topic_record("t", TopicRecord(0, 1, 0, 1, {}), 0))
-    assert msgspec.msgpack.decode(record.value) == [0, 1, 0, 1, {}, 0, None, []]
 
 
 def test_native_client_cannot_set_texts() -> None:

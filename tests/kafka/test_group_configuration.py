@@ -9,9 +9,8 @@ from access_world import MINE, a_world, come, put
 from kafka_world import KafkaClient, KafkaNode
 
 from corgi.base.auth.access import Kind, Operation, Rule
-from corgi.base.levels import Level
 from corgi.broker.consumers import coordinator, topic_patterns
-from corgi.broker.consumers.records import encode_record, settings_key
+from corgi.broker.consumers.records import settings_key
 from corgi.broker.kafka.apis import (
     consumer_group_describe,
     describe_configs,
@@ -23,21 +22,14 @@ from corgi.broker.kafka.apis import consumer_group_heartbeat as heartbeat
 from corgi.broker.kafka.apis import incremental_alter_configs as alter
 from corgi.broker.kafka.errors import Code
 from corgi.broker.service.group_settings import SETTINGS
-from corgi.core.state.coordinators import kept_in
 from corgi.wire.messages import DeleteTopic
 
 GROUP = 32
 
 
-def at_level(world: KafkaNode, level: int) -> KafkaNode:
-    for group in world.node.groups:
-        group.machine.level = Level(level)
-    return world
-
-
 @pytest.fixture
 def client() -> KafkaClient:
-    return at_level(KafkaNode(), 3).client()
+    return KafkaNode().client()
 
 
 def configure(client: KafkaClient, settings: dict[str, str | None], *, validate_only: bool = False) -> Code:
@@ -174,26 +166,13 @@ def test_the_timing_of_a_share_group(client: KafkaClient) -> None:
 
 
 def test_share_group_is_not_empty_before_its_members_rejoin_a_new_coordinator() -> None:
-    client = at_level(KafkaNode(), 7).client()
+    client = KafkaNode().client()
     client.world.node.create("a", 1)
     assert not put(client, share_group_heartbeat, share_group_heartbeat.Request("g", "m", 0, None, ("a",))).error
     client.world.context.services.terms.discard()
     [described] = put(client, share_group_describe, share_group_describe.Request(("g",), operations=False)).groups
     assert (described.state, described.members) == ("Stable", ())
     assert Consumer(client, "other", topics=("a",)).error
-
-
-def test_nothing_new_is_stored_below_level_3() -> None:
-    client = at_level(KafkaNode(), 2).client()
-    assert configure(client, {"share.delivery.count.limit": "7"}) == Code.NONE
-    assert configure(client, {"share.isolation.level": "read_committed"}) == Code.INVALID_CONFIG
-    assert configure(client, {"share.auto.offset.reset": "by_duration:PT1H"}) == Code.INVALID_CONFIG
-    assert Consumer(client, "m", pattern="a.*").error == Code.INVALID_REGULAR_EXPRESSION
-    assert Consumer(client, "m", topics=(), assignor="range").error == Code.UNSUPPORTED_ASSIGNOR
-    assert Consumer(client, "m", topics=(), assignor="uniform").error == 0
-    node = client.world.node
-    record = node.groups[kept_in("g", node.options.groups)].machine.consumer_groups.by_name["g"]
-    assert record.body == encode_record([1, 1, 1, [["m", "", "test", [], 45_000, 45_000]]])
 
 
 # -- patterns ---------------------------------------------------------------------------------------------------------
@@ -233,7 +212,7 @@ def test_a_pattern_leaves_out_topics_that_the_user_may_not_describe() -> None:
         Rule("alice", True, Operation.READ, Kind.GROUP, "g"),
         Rule("alice", True, Operation.READ, Kind.TOPIC, MINE),
     ]
-    client = come(at_level(a_world(rules), 3), "alice")
+    client = come(a_world(rules), "alice")
     consumer = Consumer(client, "m", pattern=".*")
     settle(consumer)
     assert set(consumer.held) == {MINE}

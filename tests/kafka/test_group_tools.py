@@ -168,7 +168,7 @@ def test_a_share_group_with_members_is_not_deleted(client: KafkaClient) -> None:
 @pytest.mark.parametrize("name", [GROUP, "without-offsets"])
 def test_deleting_a_group_removes_its_filters(client: KafkaClient, name: str) -> None:
     for group in client.world.node.groups:
-        group.machine.level = levels.FILTERS
+        group.machine.level = levels.SERVED
     client.world.node.wait(1.0)
     assert not native(client, SetFilter(name, "orders", '{"type": "paid"}')).error
     assert delete_group(client, name) == Code.NONE

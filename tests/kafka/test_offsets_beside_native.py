@@ -1,4 +1,4 @@
-"""Kafka's offsets where Kafka is no reference: beside native consumers, below feature level 9, and in parts."""
+"""Kafka's offsets where Kafka is no reference: beside native consumers, and in parts."""
 
 from __future__ import annotations
 
@@ -87,17 +87,6 @@ def test_native_deletion_and_reset_wait_for_a_pending_offset(world, client):
     client.stage(client.producer(), 5)
     for message in (DeleteGroup(client.group), ResetGroup(client.group, ((topic_id(world, client), 0, 0),))):
         assert BY_NUMBER[ask(world, message).error].code == "transaction-in-progress"
-
-
-def test_old_rules_hold_below_level_9():
-    client = OffsetClient.of_node(node_at(levels.KAFKA_OFFSETS - 1))
-    producer = client.producer()
-    client.commit(1)
-    assert (client.commit(-2), client.stage(producer, -2)) == ("OFFSET_OUT_OF_RANGE", "INVALID_REQUEST")
-    assert client.stage(producer, 5) == OK
-    assert {client.commit(3), client.delete(), client.delete_group()} == {"COORDINATOR_NOT_AVAILABLE"}
-    client.end(producer)
-    assert client.fetch() == 5
 
 
 def test_transaction_stages_more_offsets_than_fit_a_command(world, monkeypatch):

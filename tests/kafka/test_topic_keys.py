@@ -35,9 +35,8 @@ def test_no_default_of_kafka_is_refused(key: str) -> None:
     check_settings(verdict.settings)
 
 
-@pytest.mark.parametrize("level", [Level(3), levels.NEWEST])
-def test_a_reported_configuration_can_be_sent_back(level: Level) -> None:
-    check_level(KEYS.settings({entry.key: entry.value for entry in KEYS.entries_for({})}, level), level)
+def test_a_reported_configuration_can_be_sent_back() -> None:
+    check_level(KEYS.settings({entry.key: entry.value for entry in KEYS.entries_for({})}), levels.SERVED)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +111,7 @@ def test_the_maximum_compaction_lag_is_not_below_the_minimum() -> None:
 
 def test_local_retention_applies_only_with_remote_storage() -> None:
     def limits(wanted: dict[str, str], **own: str) -> tuple[int, int]:
-        changed = own | KEYS.settings(wanted, levels.NEWEST)
+        changed = own | KEYS.settings(wanted)
         return ParsedSettings.of({key: value for key, value in changed.items() if value is not None}).local_retention
 
     enabled = {"remote.storage.enable": "True", "local.retention.ms": "5", "local.retention.bytes": "-2"}

@@ -73,6 +73,7 @@ def test_producer_keeps_its_id_unless_superseded(world: KafkaNode) -> None:
     producer = Producer(world)
     again = producer.init(producer_id=producer.id, producer_epoch=producer.epoch)
     assert (again.error_code, again.producer_id, again.producer_epoch) == (0, producer.id, producer.epoch + 1)
+    assert producer.init(producer_id=again.producer_id, producer_epoch=again.producer_epoch).error_code == 0
     assert producer.init(producer_id=producer.id, producer_epoch=producer.epoch).error_code == 90
     assert producer.init(3, producer_id=producer.id, producer_epoch=producer.epoch).error_code == 47
     open_one = Producer(world, "other")

@@ -57,11 +57,11 @@ def skip_to_epoch(kafka: KafkaNode, producer: Producer, epoch: int) -> None:
     producer.epoch = epoch
 
 
-@pytest.mark.parametrize(("level", "features"), [(5, []), (6, [("transaction.version", 2)])])
-def test_protocol_is_advertised_once_the_cluster_has_its_level(level, features):
+def test_protocol_is_advertised():
     asked = fields_of(request(API_VERSIONS, 3), client_software_name="a", client_software_version="1")
-    response = node_at(level).client().call(asked)
-    assert [(feature.name, feature.max_version_level) for feature in response.finalized_features] == features
+    response = node_at(levels.SERVED).client().call(asked)
+    [feature] = response.finalized_features
+    assert (feature.name, feature.max_version_level) == ("transaction.version", 2)
 
 
 def test_batches_and_offsets_open_a_transaction_and_its_end_begins_an_epoch(kafka):
@@ -172,13 +172,3 @@ def test_traces_name_the_producer_in_every_epoch(kafka):
         kafka.node.wait(0.1)
         assert names.find(producer.id, producer.epoch) == "test"
     assert len(names.by_producer) == 2
-
-
-def test_end_keeps_the_epoch_until_the_cluster_has_the_level():
-    kafka = node_at(5)
-    kafka.node.create("a")
-    producer = Producer(kafka)
-    assert send(producer) == 0
-    response = producer.client.call(ending(producer, commit=True))
-    assert (response.error_code, response.producer_id) == (0, -1)
-    assert send(producer, batch_from(producer, 1)) == 0

@@ -227,11 +227,6 @@ def test_record_appends_the_resumed_producer_to_the_fields_of_level_6():
     assert decode(msgspec.msgpack.encode(earlier)) == replace(record, resumed_by=None)
 
 
-def test_repeated_init_needs_its_feature_level():
-    producer = Producer(node_at(levels.REPEATED_INITS - 1))
-    assert [resume(producer).error_code for _ in range(2)] == [Code.NONE, Code.PRODUCER_FENCED]
-
-
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_every_request_can_be_repeated_on_a_new_connection(kafka, protocol, commit):

@@ -70,11 +70,6 @@ def test_setting_changes_the_life_of_ids_and_fences(world, days):
     assert (stored_ids(world), fenced_ids(world)) == (set(), set())
 
 
-def test_expiry_settings_need_their_level():
-    reply = node_at(levels.SHARE_STARTS).node.client().call(ConfigureCluster({"transactional_id_expiry_ms": "60000"}))
-    assert "feature level 9" in reply.message
-
-
 def test_producer_continues_after_its_id_has_expired(world):
     producer = commit_one(world, Producer(world))
     leap(world, 8 * DAY_S)
@@ -106,12 +101,11 @@ def test_continuing_under_a_new_name_fences_no_other_producer(world):
     assert other.end(commit=True) == 0
 
 
-@pytest.mark.parametrize("level", [levels.SHARE_STARTS, levels.SEPARATE_IDS])
-def test_new_ids_displace_the_oldest_finished_ones(monkeypatch, level):
+def test_new_ids_displace_the_oldest_finished_ones(monkeypatch):
     monkeypatch.setattr(transaction_records, "RECORDS_MAX", 10)
     monkeypatch.setattr(transaction_records, "IDS_KEPT", 9)
     monkeypatch.setattr(transaction_records, "IDS_MAX", 10)
-    world = node_at(level)
+    world = node_at(levels.SERVED)
     world.topic = world.node.create("a", 1)
     slow, busy, *single_use = names_at_one_home(world, 20)
     assert not world.node.client().call(ConfigureCluster({"transaction_timeout_max_ms": "3600000"})).error

@@ -6,15 +6,10 @@ from typing import Any
 
 from corgi.base.ids import NodeId
 from corgi.base.ports import RecordKind
-from corgi.base.records import encode_batch
 from corgi.core.paxos.messages import Prepare, Promise
-from memory_cluster import Cluster, records_of
+from memory_cluster import Cluster, event, records_of
 
 LEADER, LOST, CALM, FAR, PAUSED = (NodeId(number) for number in (1, 2, 3, 4, 5))
-
-
-def batch(value: bytes) -> bytes:
-    return encode_batch([(None, value, (), 5)])
 
 
 def stopped(cluster: Cluster, member: NodeId) -> Any:
@@ -75,7 +70,7 @@ def test_promise_in_flight_from_a_lost_disk_elects_nobody() -> None:
     assert lost.groups[0].replica.acceptor.promised > promise.ballot
 
     far = stopped(cluster, FAR)
-    outcome = cluster.submit(LEADER, batch(b"acknowledged"))
+    outcome = cluster.submit(LEADER, event(b"acknowledged"))
     cluster.run(0.5)
     assert [told.error for told in outcome] == [0], "chosen with the vote of the node that lost its disk"
     for member in (LEADER, CALM, LOST):

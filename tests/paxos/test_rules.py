@@ -26,11 +26,12 @@ from corgi.core.paxos.messages import (
     Rejoined,
     Remembered,
 )
+from corgi.core.state.producer_names import key_of
 from memory_cluster import Cluster, records_of
 
 
 def batch(producer: int, sequence: int, count: int = 1) -> bytes:
-    records = [(b"k", f"{producer}/{sequence + i}".encode(), (), 1) for i in range(count)]
+    records = [(key_of(0, 0), f"{producer}/{sequence + i}".encode(), (), 1) for i in range(count)]
     return encode_batch(records, producer_id=producer, producer_epoch=0, base_sequence=sequence)
 
 
@@ -81,7 +82,7 @@ def test_a_leader_with_a_held_disk_does_not_count_its_own_vote() -> None:
     out = push(cluster, leader, batch(7, 0))
     assert out == []
     cluster.wals[b].held = False
-    cluster.settle()
+    cluster.run(0.05)
     assert out[0].error == 0, "two followers are a majority"
 
 

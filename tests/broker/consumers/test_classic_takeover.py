@@ -141,6 +141,7 @@ class ClassicFixture:
     def owners(self) -> dict[int, tuple[str, int]]:
         """Return the (member, generation) of each partition, asserting that all nodes agree."""
         self.cluster.run(0.05)  # followers learn of the last transfer after the response
+        self.cluster.run(0.1)  # for the spare follower
         found = [
             {
                 key.partition: (cursor.member, cursor.owner_epoch >> GENERATION_BITS)
@@ -171,7 +172,6 @@ def test_commit_keeps_its_metadata_and_may_move_backwards(world: ClassicFixture)
     assert world.fetch() == {0: Found(7, 3, "here", False, is_committed=True)}
     assert world.commit(leader, generation, 0, 2) == ""
     assert world.fetch() == {0: Found(2, -1, "", False, is_committed=True)}
-    assert world.commit(leader, generation, 0, 11) == "offset-out-of-range"
     assert world.commit(leader, generation, 0, 2, "x" * 5_000) == "metadata-too-large"
 
 

@@ -19,7 +19,6 @@ from corgi.broker.consumers.coordinator import TURN_S
 from corgi.broker.consumers.expiry import CHECK_S
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Transfer
 from corgi.broker.consumers.records import StoredGroup
-from corgi.core.state.commands import Owner, encode_owner
 from corgi.core.state.cursors import NEW, Cursor
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
@@ -545,19 +544,6 @@ def test_static_members_units_wait_through_repeated_restarts() -> None:
         again.client.ask(g.GroupHeartbeat("billing", again.name, 0, ("t",), "rack-1"))
     settle(second, two)
     assert set(second.held) == kept
-
-
-def test_late_transfer_of_an_old_coordinator_is_detected() -> None:
-    node, topic = world(1)
-    one = Consumer(node, "one")
-    settle(one)
-    number = node.group_of(topic, 0)
-    late = encode_owner(Owner("billing", topic, 0, 0, 2, "who is dead"))
-    node.submit(number, CommandKind.OWNER, late, lambda _: None, timeout_s=1.0)
-    for _ in range(3):
-        node.wait(1.1)
-        settle(one)
-    assert [assigned.owner_epoch for assigned in one.held.values()] == [3]
 
 
 def test_idle_group_costs_nothing_per_heartbeat() -> None:

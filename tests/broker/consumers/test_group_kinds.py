@@ -6,7 +6,6 @@ from itertools import permutations
 
 import pytest
 
-from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers.classic.member import Join
 from corgi.broker.consumers.consumer_members import ConsumerHeartbeat
@@ -216,11 +215,3 @@ def test_progress_of_former_share_members_is_no_lag(kind):
     assert cluster.call(g.DescribeGroup(GROUP)).settled
     assert cluster.join(kind, "orders") == ""
     assert not cluster.call(g.DescribeGroup(GROUP)).settled
-
-
-def test_older_level_gets_no_new_record(monkeypatch):
-    monkeypatch.setattr(levels, "SHARE_SETTINGS", levels.NEWEST + 1)
-    cluster = KindsCluster()
-    assert (cluster.configure(SETTINGS), cluster.join("native", "orders")) == ("", "")
-    assert cluster.configure(SETTINGS) == REFUSED
-    assert list(cluster.records()) == [GROUP]

@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.broker.consumers.many_groups import PAXOS_GROUPS, ManyGroups, code
 
-from corgi.base import levels
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers import coordinator, record_sizes, share_groups
@@ -29,7 +28,6 @@ from fake_connection import Connection
 WIDE = tuple(f"shop-database.public.table_name_{number:013}" for number in range(400))
 WIDE_BYTES = len(encode_subscription(WIDE))
 SAME_HOME = [name for name in map(str, range(20)) if kept_in(name, PAXOS_GROUPS) == 0]
-LEVEL_8 = levels.Level(8)
 
 topic_lists = st.lists(st.sampled_from(["a", "b", "é" * 100]), unique=True).map(tuple)
 metadata = st.binary(max_size=8) | st.builds(bytes.__add__, topic_lists.map(encode_subscription), st.binary(max_size=8))
@@ -57,18 +55,6 @@ def test_wide_native_subscription_is_stored_once_and_survives_a_failover() -> No
     assert [one.topics for one in world.at_coordinator(g.DescribeGroup("g")).members] == [WIDE] * 31
 
 
-def test_records_keep_their_format_and_limit_below_level_9() -> None:
-    world = ManyGroups(3, newest_level=False)
-    results = [world.join("g", f"m{number}", WIDE) for number in range(30)]
-    assert set(results) == {"", "too-many-members"}
-    assert len(world.record("g")) <= consumer_groups.LEVEL_8_GROUP_BYTES_MAX
-    assert not world.result(world.start_classic_join("classic")).error
-    assert [world.record(name)[1] for name in ("g", "classic")] == [1, 2]
-    world.raise_level()
-    assert world.join("g", "late", WIDE) == ""
-    assert len(world.record("g")) < 2 * WIDE_BYTES
-
-
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.none() | topic_lists, st.sampled_from(["", "a.*"]))))
 def test_native_record_is_within_its_counted_size(changes: list[tuple[str, tuple[str, ...] | None, str]]) -> None:
     group = ConsumerGroup("g", None, 0.0, lambda _: NEW, lambda: 1)
@@ -80,10 +66,9 @@ def test_native_record_is_within_its_counted_size(changes: list[tuple[str, tuple
             group.heard(KafkaHeartbeat("g", member, 0, topics, pattern=pattern, named=named), Connection(), 0.0)
     stored = StoredGroup(1, 1, group.roster()[1])
     assert set(group.size.subscriptions) == {one.subscription for one in stored.members}
-    for level in (LEVEL_8, levels.NEWEST):
-        body = encode_members(stored, level)
-        assert decode_record(body) == stored
-        assert len(body) <= group.size.stored_bytes(level) + len(encode_record(StoredGroup(1, 1, ()))) + 1
+    body = encode_members(stored)
+    assert decode_record(body) == stored
+    assert len(body) <= group.size.shared_bytes + len(encode_record(StoredGroup(1, 1, ()))) + 1
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.lists(metadata, min_size=1, max_size=3)), min_size=1))
@@ -98,7 +83,7 @@ def test_classic_record_is_within_its_counted_size(joins: list[tuple[str, list[b
     assert isinstance(stored, StoredClassic)
     assert stored.members == tuple([one.stored() for one in group.members.values()])
     assert set(group.size.subscriptions) == {topics_prefix(one) for m in stored.members for _, one in m.protocols}
-    assert len(group.record()[1]) <= group.size.stored_bytes(levels.NEWEST) + 40
+    assert len(group.record()[1]) <= group.size.shared_bytes + 40
 
 
 @pytest.mark.parametrize(

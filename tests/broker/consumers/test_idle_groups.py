@@ -155,18 +155,6 @@ def test_idle_time_starts_again_after_a_restore(world: IdleWorld) -> None:
     assert world.idle() == []
 
 
-def test_earlier_groups_are_idle_from_level_9() -> None:
-    world = IdleWorld(3, newest_level=False)
-    assert world.kafka_commit("g") == ""
-    world.wait()
-    assert world.stored_times() == []
-    assert code(world.call(g.ListIdleGroups(IDLE_MS)).error) == "unsupported-version"
-    world.raise_level()
-    assert world.idle() == []
-    world.wait()
-    assert world.idle() == ["g"]
-
-
 def test_snapshot_has_the_times_of_use(world: IdleWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.core.state.snapshot.PIECE", 2)
     for name in "abcde":

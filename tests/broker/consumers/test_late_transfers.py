@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, SESSION_MS, ConsumerFixture, Member, even, rounds
 
-from corgi.base import levels
 from corgi.base.ids import NodeId
 from corgi.base.ports import Hole
 from corgi.broker.consumers.terms import Term
@@ -51,9 +50,8 @@ def test_transfers_of_a_deposed_coordinator_are_refused() -> None:
     assert not any(one.commit(partition) for partition in one.held)
 
 
-@pytest.mark.parametrize("newest_level", [False, True])
-def test_late_transfer_never_gives_a_unit_to_two_members(newest_level: bool) -> None:
-    world = ConsumerFixture(newest_level=newest_level)
+def test_late_transfer_never_gives_a_unit_to_two_members() -> None:
+    world = ConsumerFixture(newest_level=True)
     one, three = Member(world, "one"), Member(world, "three")
     late_transfers(world, one)
     one.busy = True
@@ -64,40 +62,6 @@ def test_late_transfer_never_gives_a_unit_to_two_members(newest_level: bool) -> 
     one.busy, one.epoch = False, 0
     rounds(6, one, three)
     assert even(one, three)
-
-
-def test_term_is_recorded_once_the_level_allows_it() -> None:
-    world = ConsumerFixture()
-    one = Member(world, "one")
-    rounds(2, one)
-    groups = world.cluster.nodes[world.any()].groups
-    assert not any(group.machine.cursors.coordinators.by_home for group in groups)
-    world.cluster.nodes[world.any()].membership.levels.raise_now(())
-    for _ in range(20):
-        rounds(1, one)
-        world.cluster.run(0.2)
-    assert term_of(world).fence.complete
-    assert all(world.home in group.machine.cursors.coordinators.by_home for group in groups)
-    assert len(one.taken) == PARTITIONS, "the member kept its units"
-
-
-def test_paxos_group_below_the_level_is_fenced_later() -> None:
-    world = ConsumerFixture(newest_level=True)
-    behind = [node.groups[(world.home + 1) % 4].machine for node in world.cluster.nodes.values()]
-    for machine in behind:
-        machine.level = levels.Level(levels.FENCED_TRANSFERS - 1)
-    for node in world.cluster.nodes.values():
-        node.membership.levels._check_at = float("inf")
-    one = Member(world, "one")
-    rounds(2, one)
-    assert len(one.held) == PARTITIONS
-    assert term_of(world).fence.too_old == {behind[0].group}
-    assert not behind[0].cursors.coordinators.by_home
-    for machine in behind:
-        machine.level = levels.FENCED_TRANSFERS
-    world.cluster.run(0.3)
-    rounds(2, one)
-    assert term_of(world).fence.complete
 
 
 def test_refused_coordinator_does_not_disturb_its_successor() -> None:

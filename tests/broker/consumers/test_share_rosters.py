@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 
-from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers import share_groups
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
@@ -139,15 +138,6 @@ def test_earlier_members_count_towards_the_limit(monkeypatch) -> None:
     inbox.beat("one", JOIN)
     inbox.move()
     assert (inbox.beat("two", JOIN), inbox.beat("one", JOIN)) == ("too-many-members", "")
-
-
-def test_roster_is_stored_only_once_the_level_allows_it(monkeypatch) -> None:
-    inbox = Inbox()
-    with monkeypatch.context() as patch:
-        patch.setattr(levels, "SHARE_ROSTERS", levels.NEWEST + 1)
-        assert (inbox.beat("one", JOIN), inbox.delete(), inbox.rosters()) == ("", "group-not-empty", [])
-    inbox.run(1.5, 0.05)
-    assert len(inbox.rosters()) == 1
 
 
 def test_restore_removes_the_members() -> None:

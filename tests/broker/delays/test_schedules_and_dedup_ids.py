@@ -8,14 +8,12 @@ from typing import Any
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
-from corgi.base.errors import BY_CODE, BY_NUMBER
-from corgi.base.queue_controls import ControlChange
+from corgi.base.errors import BY_NUMBER
 from corgi.base.records import encode_batch
 from corgi.core.state.fingerprint import fingerprint
 from corgi.wire.dedup_messages import PublishOnce
-from corgi.wire.messages import CreateTopic, Produce
+from corgi.wire.messages import CreateTopic
 from corgi.wire.node_messages import SetGroups
-from corgi.wire.queue_messages import ControlQueues
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from memory_snapshots import node_with_snapshots
 
@@ -104,29 +102,6 @@ def test_a_replica_restores_both_tables_from_a_snapshot_and_uses_them(monkeypatc
     again = world.ask(once(dedup_id=b"7", window_ms=1), BATCH)
     assert (again.duplicate, again.offset) == (True, 7)
     assert world.ask(once(timer_name=b"remind", delay_ms=1), BATCH).duplicate
-
-
-def test_job_features_are_refused_at_feature_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.base.levels.NEWEST", 2)
-    world = QueueCluster()
-    keyless = encode_batch([(None, b"v", (), 0)])
-    errors = [
-        world.request(once(dedup_id=b"a"), BATCH).error,
-        world.request(once(timer_name=b"a", delay_ms=1), BATCH).error,
-        world.request(hourly(), BATCH).error,
-        world.request(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True))).error,
-        world.request(CreateTopic("other", 1, {"queues": "true", "priorities": "2"}, "", -1, 5000)).error,
-    ]
-    assert errors == [BY_CODE["unsupported-version"].number] * 5
-    assert world.request(Produce(2, 5000, ((TOPIC, 0, len(keyless)),)), keyless).results[0][0]
-    assert (world.ask(ListSchedules()).schedules, world.left()) == ((), [])
-
-
-def test_schedules_are_not_listed_as_absent_while_the_level_is_activated() -> None:
-    world = QueueCluster()
-    for node in world.nodes.values():
-        node.groups[0].machine.level = 2
-    assert world.request(ListSchedules()).error == BY_CODE["unsettled"].number
 
 
 def test_node_with_an_empty_disk_denies_no_feature_before_it_hears_from_a_peer() -> None:

@@ -33,7 +33,6 @@ class NamedTimers(Cluster):
     def __init__(self) -> None:
         super().__init__(groups=1)
         self.elect_leaders()
-        self.raise_level()
         self.ask(CreateTopic("reminders", LAST + 1, {"delays": "true"}, "", -1, 5000))
         self.topic = self.nodes[self.leader()].meta.topics.by_name["reminders"].topic
         self.by_name = named_timer_id(self.topic, NAME)
@@ -60,7 +59,6 @@ def upgraded(monkeypatch):
         patch.setattr(levels, "PARTITION_TIMER_NAMES", levels.NEWEST + 1)
         world = NamedTimers()
         assert world.publish(0).timer == world.by_name
-        assert world.publish(1).duplicate
     return world
 
 
@@ -122,14 +120,9 @@ def test_publish_that_the_activation_overtakes_is_retried(upgraded, monkeypatch,
 
 def test_both_kinds_survive_the_activation_and_a_restart_from_a_snapshot(monkeypatch):
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
-    with monkeypatch.context() as patch:
-        patch.setattr(levels, "NEWEST", levels.SETTLEMENT_FIELDS)
-        world = NamedTimers()
-        assert [world.publish(partition).duplicate for partition in (0, 1)] == [False, True]
-    for member in world.members:
-        world.kill(member)
-        world.start(member)
-    world.run(2.0)
+    monkeypatch.setattr(levels, "PARTITION_TIMER_NAMES", levels.NEWEST)
+    world = NamedTimers()
+    assert world.publish(0).timer == world.by_name
     world.raise_level()
     assert not world.publish(1).duplicate
     for node in world.nodes.values():

@@ -102,8 +102,3 @@ def test_an_idle_cluster_replaces_a_silent_leader_and_pauses_again_once_it_is_go
     assert cluster.leader() == TWO
     cluster.kill(ONE)
     assert heartbeats_during(cluster, 1.0)[-1].pause_ms
-
-
-def test_nodes_do_not_pause_while_one_runs_an_older_release() -> None:
-    cluster = idle_cluster(versions={THREE: 4})
-    assert not any(heartbeat.idle or heartbeat.pause_ms for heartbeat in heartbeats_during(cluster, 1.0, ONE))

@@ -11,7 +11,7 @@ from corgi.broker.election.leadership import RETURN_AFTER_S, RETURN_LAG_SLOTS
 from corgi.broker.peers.progress import PATIENCE
 from corgi.core.paxos.messages import Accept, Handover
 from corgi.core.paxos.node_messages import Heartbeat
-from memory_cluster import Cluster
+from memory_cluster import Cluster, event
 
 pytestmark = pytest.mark.long
 
@@ -47,9 +47,7 @@ def test_writes_during_a_handover_are_stored_once() -> None:
     cluster = cluster_without_one_at_home()
     outs = []
     for number in range(40):
-        batch = encode_batch(
-            [(b"k", str(number).encode(), (), 1)], producer_id=7, producer_epoch=0, base_sequence=number
-        )
+        batch = event(str(number).encode(), producer_id=7, producer_epoch=0, base_sequence=number)
         outs.append(cluster.submit(THREE, batch))
         cluster.run(0.2)
     assert led_by(cluster)[0] == ONE
@@ -69,7 +67,7 @@ def test_writes_continue_while_the_leaders_disk_pauses(monkeypatch: pytest.Monke
         monkeypatch.setattr(cluster.nodes[ONE].election.leadership, "check", lambda _: None)
     monkeypatch.setattr(wal, "unsynced_age", lambda: cluster.clock.time - since)
     for member in (ONE, TWO):
-        out = cluster.submit(member, encode_batch([(None, b"v", (), 1)]))
+        out = cluster.submit(member, event(b"v"))
         cluster.run(0.4)
         assert [outcome.error for outcome in out] == [0]
     assert cluster.leader() == ONE
@@ -105,7 +103,7 @@ def test_failed_handover_is_not_retried_at_once() -> None:
     cluster.run(RETURN_AFTER_S + 5.0)
     assert led_by(cluster) == [TWO, TWO, THREE]
     assert cluster.nodes[TWO].counters["sent_home"] == 1
-    out = cluster.submit(TWO, encode_batch([(b"k", b"v", (), 1)]))
+    out = cluster.submit(TWO, event(b"v"))
     cluster.run(0.1)
     assert out[0].error == 0
 
@@ -115,7 +113,7 @@ def test_lagging_node_gets_no_leadership() -> None:
     cluster.filter = lambda sender, to, message: to != ONE or not isinstance(message, Accept)
     cluster.nodes[ONE].groups[0].replica.learner.request = lambda *_: None  # type: ignore[method-assign]
     for number in range(RETURN_LAG_SLOTS + 100):
-        cluster.submit(TWO, encode_batch([(b"k", str(number).encode(), (), 1)]))
+        cluster.submit(TWO, event(str(number).encode()))
         cluster.nodes[TWO].flush()
         cluster.settle()
     cluster.run(RETURN_AFTER_S + 1.0)
@@ -138,7 +136,7 @@ def test_leader_that_regains_quorum_receives_waiting_commands_at_once() -> None:
 
     beat(1, 10_000)
     node.flush()
-    cluster.submit(follower, encode_batch([(b"k", b"v", (), 1)]))
+    cluster.submit(follower, event(b"v"))
     node.flush()
     assert node.groups[0].proposals.queued
     assert beat(2, 0)  # the heartbeat changes the state, so a flush is needed
@@ -156,7 +154,7 @@ def test_node_with_a_full_disk_and_stale_metadata_leads_nothing() -> None:
     cluster.run(RETURN_AFTER_S + 1.0)
     assert led_by(cluster) == [ONE, TWO, THREE]
     cluster.filter = lambda _, to, message: to != THREE or getattr(message, "group", 1) != 0
-    message = cluster.submit(ONE, encode_batch([(b"k", b"v", (), 1)]), topic=16)
+    message = cluster.submit(ONE, event(b"v"), topic=16)
     cluster.run(0.1)
     assert message
     for member, share in ((ONE, 3), (TWO, 3), (THREE, 8)):

@@ -174,9 +174,6 @@ async def test_client_declines_what_needs_the_usual_path(virtual_cluster):
         assert not await first(b"old")
         assert not await first(b"large", bytes(VALUE_BYTES_MAX + 1))
         assert not await first(b"key", topic="absent")
-        mq._shell.core.routing.level = 7
-        assert not await first(b"key")
-        assert await mq.get("results", "key") is None
 
 
 async def test_client_compresses_with_its_codec(virtual_cluster, monkeypatch):

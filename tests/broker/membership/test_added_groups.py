@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-import msgspec
 import pytest
 
 from corgi.base import errors, levels
@@ -182,17 +181,6 @@ def test_groups_are_not_founded_with_too_few_replicas() -> None:
     cluster.kill(NodeId(3))
     assert ask(cluster, SetGroups(4)).error == errors.NO_QUORUM
     assert len(do(cluster, ListNodes()).groups) == 2
-
-
-def test_nothing_new_is_recorded_below_level_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "NEWEST", levels.Level(4))
-    cluster = started(groups=8)
-    assert "feature level 5 is required" in ask(cluster, SetGroups(9)).message
-    for number in range(16):
-        do(cluster, CreateTopic(f"topic-{number}", 3, {}))
-    meta = cluster.nodes[NodeId(1)].meta
-    assert b"placed" not in msgspec.msgpack.encode(meta.topics.by_name)
-    assert len(meta.nodes.view.encodable()) < len(meta.nodes.view)
 
 
 def test_limit_counts_all_kinds_of_groups() -> None:

@@ -62,14 +62,6 @@ def test_active_producer_does_not_expire() -> None:
     assert OLD in node.log(topic, 0).producers
 
 
-def test_producers_do_not_expire_alongside_older_nodes() -> None:
-    node, topic = a_node(level=1)
-    assert send(node, topic, 0) == 0
-    days(node, 2)
-    assert OLD in node.log(topic, 0).producers
-    assert send(node, topic, 2) == errors.OUT_OF_ORDER_SEQUENCE
-
-
 def test_expiry_per_command_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forgetting, "FORGOTTEN_MAX", 10)
     node, topic = a_node()

@@ -6,7 +6,7 @@ import pytest
 
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind
-from corgi.base.ids import EVENTS, GroupId, Offset, TopicId
+from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.records import restamped
 from corgi.core.state.commands import encode_feature_level
 from corgi.wire import transaction_messages as t
@@ -50,12 +50,6 @@ def test_a_transactional_producer_has_another_name_in_each_epoch(node: OneNode) 
     assert (first.producer_id, first.producer_epoch + 1) == (second.producer_id, second.producer_epoch)
     assert names.find(first.producer_id, first.producer_epoch) == "web-3"
     assert names.find(second.producer_id, second.producer_epoch) == "web-4"
-
-
-def test_names_are_not_stored_below_the_feature_level() -> None:
-    node = OneNode()
-    assert node.client().call(InitProducer("web-3")).producer_id >= 0
-    assert node.groups[0].machine.partitions[EVENTS, 0].end == 0
 
 
 def test_lost_name_blocks_no_publish(node: OneNode) -> None:

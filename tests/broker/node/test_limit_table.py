@@ -394,6 +394,6 @@ def test_no_limit_of_the_replicated_state_is_missing():
         with open(importlib.import_module(f"corgi.core.state.{module.name}").__file__) as source:
             names = re.findall(r"^(?!LEVEL_)([A-Z]\w*_MAX) =", source.read(), re.MULTILINE)
         declared |= {f"{module.name}.{name}" for name in names}
-    in_table = {constant.removeprefix("state.") for case in CASES.values() for constant in case.constants}
+    in_table = {constant.removeprefix("core.state.") for case in CASES.values() for constant in case.constants}
     others = " ".join((OF_ONE_ITEM, REPLACED_WHEN_FULL, LIFTED_WITHIN_HOURS, PART_OF_A_ROW)).split()
     assert declared - in_table == set(others)

@@ -219,6 +219,8 @@ async def test_leader_is_replaced_when_its_proposals_vanish(virtual_cluster) -> 
     mq = await connect(virtual_cluster)
     for peer in (2, 3):
         virtual_cluster.nodes.network.trouble[1, peer] = Trouble(drop=1.0)
+    async with asyncio.timeout(2.5):  # 1.8 to 2.1 s, depending on the phase of the nodes' checks
+        await mq.publish("orders", LARGE)
     await publish_for(mq, 1)
     assert leader(virtual_cluster) == 2
     assert "node 1" in (await findings(mq))["node-resting"]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import share_cluster
 from queue_cluster import TOPIC, Client, QueueCluster
@@ -31,30 +29,6 @@ def withhold(world: QueueCluster, key: bytes, offset: int, ms: int, entry: str) 
     fields = {entry: ((offset, ms),), "holder": key.decode(), "attempts": ((offset, 1),), "attempts_max": 5}
     world.ask(SettleMessages(TOPIC, 0, "app", (), **fields, resets=0), client=Client())
     world.ask(StopWork((1,)), client=client)
-
-
-@pytest.mark.parametrize("entry", ["again", "extended"])
-@pytest.mark.parametrize("new_leader", [False, True])
-def test_only_deadlines_from_the_wrong_clock_move(entry: str, new_leader: bool, monkeypatch: pytest.MonkeyPatch):
-    world = QueueCluster()
-    for node in world.nodes.values():
-        node.options = replace(node.options, clock_hold_s=4.0)
-    world.publish(b"right", b"wrong and long", b"wrong and short", b"in flight")
-    with monkeypatch.context() as patch:
-        patch.setattr(world.nodes[world.leader()], "wall_ms", lambda: world.clock.wall_ms() + YEAR_MS)
-        withhold(world, b"wrong and long", 1, HOUR_MS, entry)
-        withhold(world, b"wrong and short", 2, 2_000, entry)
-        world.hand_over()
-    withhold(world, b"right", 0, HOUR_MS, entry)
-    assert world.attach("worker").taken == [3]
-    waiting = world.attach("other")
-    world.run(10.0)
-    assert world.logged("log-time-set-back")
-    if new_leader:
-        world.hand_over()
-    clients = [waiting, world.attach("other", 2), world.attach("worker", 2, held=(3,))]
-    world.run(3.0)
-    assert [offset for client in clients for offset in client.taken] == [2]
 
 
 def run_ahead(world, monkeypatch: pytest.MonkeyPatch) -> None:

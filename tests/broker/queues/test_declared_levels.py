@@ -5,21 +5,13 @@ from typing import Any
 from queue_cluster import TOPIC, QueueCluster
 
 from corgi.base import levels
+from corgi.base.declarations import Declaration
 from corgi.base.errors import BY_NUMBER
-from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
+from corgi.wire.declaration_messages import Declare
 from corgi.wire.messages import DeleteTopic
-from corgi.wire.poll_messages import Poll
-from corgi.wire.queue_messages import ControlQueues
-from corgi.wire.steering_messages import CancelJob, ExpediteJobs
 
-EXPEDITE = ExpediteJobs(TOPIC, 0, "app", Offset(0))
-FOR_THE_LEADER = [
-    EXPEDITE,
-    CancelJob(TOPIC, 0, "app", Offset(0), b"token"),
-    ControlQueues(TOPIC, 0, "app", ControlChange(paused=True)),
-    Poll(TOPIC, 0, "app", 1, "holder", 1, 1_000),
-]
+FOR_THE_LEADER = [Declare(TOPIC, 0, "app", Declaration(bytes(16), ControlChange(), None))]
 
 
 def code_of(reply: Any) -> str:
@@ -27,10 +19,10 @@ def code_of(reply: Any) -> str:
 
 
 def fall_behind(cluster: QueueCluster, member: int) -> None:
-    """Put a node in the state that it has before it learns of a rise from level 2."""
+    """Put a node in the state that it has before it learns of a rise to the newest level."""
     node = cluster.nodes[member]
-    node.recorded_level = levels.QUEUES
-    node.groups[0].machine.level = levels.QUEUES
+    node.recorded_level = levels.SERVED
+    node.groups[0].machine.level = levels.SERVED
 
 
 def test_node_without_its_data_lets_the_client_retry() -> None:
@@ -40,7 +32,7 @@ def test_node_without_its_data_lets_the_client_retry() -> None:
     del cluster.levels[follower]
     cluster.filter = lambda _sender, to, _message: to != follower
     cluster.start(follower, wiped=True, recovering=True)
-    assert {code_of(cluster.request(request, member=follower)) for request in FOR_THE_LEADER} == {"partition-not-open"}
+    assert {code_of(cluster.request(request, member=follower)) for request in FOR_THE_LEADER} == {"unsettled"}
 
 
 def test_follower_that_has_missed_a_rise_refers_to_the_leader() -> None:
@@ -60,4 +52,4 @@ def test_deleted_topic_is_reported_whatever_the_level() -> None:
     cluster = QueueCluster()
     cluster.ask(DeleteTopic("inbox"))
     fall_behind(cluster, cluster.leader())
-    assert code_of(cluster.request(EXPEDITE, run_s=0)) == "unknown-topic"
+    assert code_of(cluster.request(FOR_THE_LEADER[0], run_s=0)) == "unknown-topic"

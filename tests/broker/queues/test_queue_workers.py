@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.base import levels
-from corgi.base.ids import NodeId, TopicId
-from corgi.wire.messages import CreateTopic
+from corgi.base.ids import TopicId
 from corgi.wire.queue_messages import Work, WorkReply
 from fake_connection import Connection
 from memory_cluster import Cluster
@@ -45,16 +43,3 @@ def test_isolated_leader_attaches_no_worker() -> None:
     world.request(Work(2, TOPIC, 0, "app", "worker", 10, session_ms=SESSION_MS), client=client, member=leader)
     world.run(1.0)
     assert [one for one in client.received[1:] if isinstance(one, WorkReply) and not one.error] == []
-
-
-def test_queue_topic_creation_waits_for_the_feature_level() -> None:
-    world, client = Cluster(nodes=3, groups=1, rise_after_s=0.5), Connection()
-    node = world.nodes[NodeId(1)]
-    while node.membership.levels.noted < levels.QUEUES:
-        world.run(0.005)
-    assert node.groups[0].machine.level < levels.QUEUES
-    message = CreateTopic("inbox", 1, {"queues": "true"}, "", -1, 5000)
-    node.client_request(client, 1, message, memoryview(b""))
-    assert client.received == []
-    world.run(3.0)
-    assert [one.error for one in client.received] == [0]

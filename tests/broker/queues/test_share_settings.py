@@ -7,7 +7,6 @@ from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 
 from corgi.base import dead_letters as d
 from corgi.base import levels
-from corgi.base.levels import Level
 from corgi.base.records import encode_batch
 from corgi.broker.key_index import census
 from corgi.broker.queues.shares import acquisition as share_acquisition
@@ -15,9 +14,7 @@ from corgi.broker.queues.shares.acquisition import response_limit
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
 from corgi.broker.queues.storage.reading import Picked
 from corgi.broker.service.group_settings import ATTEMPTS, LOCK, LOCKS_MAX, RENEW_ENABLED, START
-from corgi.broker.service.waits import error_number_of
 from corgi.wire.messages import AlterTopic, Produce
-from coroutines import start
 
 pytestmark = pytest.mark.long
 
@@ -164,18 +161,6 @@ def test_malformed_acknowledgements_are_refused(ranges: list[tuple[int, int]]) -
     world.nodes[world.leader()].services.shares.exchange(member.client, request, member.answered.append)  # type: ignore[arg-type]
     assert member.taken() == "invalid-argument"
     assert world.left() == [0, 1]
-
-
-def test_a_change_waits_for_a_new_cluster_to_reach_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = ShareCluster()
-    node, errors = world.nodes[world.leader()], list[int]()
-    with monkeypatch.context() as patched:
-        patched.setattr(node.groups[0].machine, "level", Level(2))
-        start(node, error_number_of(node.services.group_configs.configure("app", {LOCKS_MAX: "5"})), errors.append)
-        world.run(0.2)
-        assert errors == []
-    world.run(0.2)
-    assert (errors, node.services.group_configs.share_settings("app").locks_max) == ([0], 5)
 
 
 def test_an_internal_error_while_reading_does_not_stall_the_fetch(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -175,16 +175,6 @@ def attach(host: Host, client: Connection, message: Work) -> list[Any]:
     return [getattr(one, "error", 0) or type(one) for one in client.received]
 
 
-def test_attach_is_retryable_below_the_feature_level(host: Host) -> None:
-    """Paxos groups reach a feature level one at a time. Here the group that stores the topics was first."""
-    host.open(b"anna")
-    client = Connection()
-    host.queues.work(client, 1, work("new"))  # type: ignore[arg-type]
-    [reply] = client.received
-    assert isinstance(reply, WorkReply)
-    assert errors.BY_NUMBER[reply.error].retryable
-
-
 def test_waiting_worker_continues_when_an_absent_workers_session_ends(inbox: Host) -> None:
     inbox.settle(Settlement(joined=(("old", SESSION_MS),)))
     client = Connection()

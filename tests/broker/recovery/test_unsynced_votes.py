@@ -6,19 +6,14 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
-from corgi.base.records import encode_batch
 from corgi.broker.paxos_groups.group import Group
 from corgi.core.paxos.node_messages import Heartbeat
 from corgi.core.state.snapshot import Capture
-from memory_cluster import Cluster
+from memory_cluster import Cluster, event
 
 pytestmark = pytest.mark.long
 
 MEMORY = GroupId(1)
-
-
-def batch(value: bytes) -> bytes:
-    return encode_batch([(None, value, (), 5)])
 
 
 def cluster() -> tuple[Cluster, NodeId, NodeId, NodeId]:
@@ -32,7 +27,7 @@ def cluster() -> tuple[Cluster, NodeId, NodeId, NodeId]:
 
 def put(made: Cluster, node: NodeId, value: bytes, seconds: float = 0.5) -> bool:
     """Submit a value and return whether it was acknowledged within ``seconds``."""
-    outcomes = made.submit(node, batch(value), MEMORY)
+    outcomes = made.submit(node, event(value), MEMORY)
     made.nodes[node].flush()
     made.run(seconds)
     return [outcome.error for outcome in outcomes] == [0]
@@ -49,7 +44,7 @@ def test_lossy_vote_avoids_ballots_below_a_possibly_lost_promise() -> None:
     for node in (other, lost):
         made.partition(leader, node)
     assert put(made, other, b"acknowledged in a higher ballot", 2.0)
-    late = made.submit(leader, batch(b"proposed in the old ballot"), MEMORY)
+    late = made.submit(leader, event(b"proposed in the old ballot"), MEMORY)
     made.nodes[leader].flush()
     made.settle()
     made.kill(lost)
@@ -95,7 +90,7 @@ def test_members_with_lost_disks_continue_with_the_others(lost: int) -> None:
 
 def snapshot_of(made: Cluster, group: Group) -> dict[SnapshotName, bytes]:
     capture = Capture(group.machine)
-    pieces = made.nodes[NodeId(1)].storage.snapshots._pieces(group, capture, group.machine.level, None)
+    pieces = made.nodes[group.replica.me].storage.snapshots._pieces(group, capture, group.machine.level, None)
     content = b"".join(bytes(chunk) for piece in pieces if piece is not None for chunk in piece)
     capture.end()
     return {SnapshotName(group.id, group.machine.applied, 1): content}

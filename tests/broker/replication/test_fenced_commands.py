@@ -38,20 +38,16 @@ APPEND = encode_data([(TOPIC, 0, BATCH)])
 
 
 class Nodes(Cluster):
-    """Three nodes at a feature level. ``old`` is the first leader."""
+    """Three nodes. ``old`` is the first leader."""
 
-    def __init__(self, level: Level = levels.NEWEST) -> None:
+    def __init__(self) -> None:
         super().__init__(groups=1, rise_after_s=3_600.0)
         self.run(0.6, 0.02)
         self.old = self.leader()
         self.others = [member for member in self.members if member != self.old]
-        for kind, body in (
-            (CommandKind.FEATURE_LEVEL, encode_feature_level(level)),
-            (CommandKind.PARTITION_OPEN, encode_partition_open(TOPIC, [0], 0, {})),
-        ):
-            self.nodes[self.old].submit(GROUP, kind, body, lambda _: None, timeout_s=1.0)
+        body = encode_partition_open(TOPIC, [0], 0, {})
+        self.nodes[self.old].submit(GROUP, CommandKind.PARTITION_OPEN, body, lambda _: None, timeout_s=1.0)
         self.run(0.1, 0.02)
-        assert self.nodes[self.old].groups[GROUP].level == level
 
     def write(self, node: NodeId, fence: Fence = None, kind: CommandKind = CommandKind.DATA) -> list[Outcome]:
         outcomes: list[Outcome] = []
@@ -77,9 +73,8 @@ def test_a_follower_refuses_a_command_unless_it_opts_out() -> None:
     assert nodes.end() == 2
 
 
-@pytest.mark.parametrize("level", levels.PEER_VERSIONS)
-def test_a_deposed_leader_forwards_no_fenced_command(level: Level) -> None:
-    nodes = Nodes(level)
+def test_a_deposed_leader_forwards_no_fenced_command() -> None:
+    nodes = Nodes()
     ballot = nodes.nodes[nodes.old].groups[GROUP].replica.ballot
     nodes.isolate_leader()
     fenced = [nodes.write(nodes.old) for _ in range(20)]  # some are proposed, and the others wait for a slot
@@ -108,9 +103,8 @@ def test_an_earlier_ballot_of_the_same_leader_is_fenced() -> None:
     assert errors_of(nodes.write(nodes.old, first), nodes.write(nodes.old, replica.ballot)) == [NOT_LEADER, OK]
 
 
-@pytest.mark.parametrize("level", [levels.LEADER_GUARDS, levels.FENCED_WRITES])
-def test_a_vote_that_a_third_leader_finds_has_no_effect(level: Level) -> None:
-    nodes = Nodes(level)
+def test_a_vote_that_a_third_leader_finds_has_no_effect() -> None:
+    nodes = Nodes()
     nodes.isolate_leader()
     second = nodes.leader()
     for _ in range(4):
@@ -128,8 +122,8 @@ def test_a_vote_that_a_third_leader_finds_has_no_effect(level: Level) -> None:
 
 def test_sealing_keeps_the_body_and_the_independence_of_batches() -> None:
     body = encode_data([(TOPIC, 0, BATCH)] * 2)
-    assert seal(CommandKind.DATA, body, Ballot(7), levels.LEADER_GUARDS) == (0, body)
-    flags, sealed = seal(CommandKind.DATA, body, Ballot(7), levels.FENCED_WRITES)
+    assert seal(body, Ballot(7), levels.LEADER_GUARDS) == (0, body)
+    flags, sealed = seal(body, Ballot(7), levels.FENCED_WRITES)
     command = encode_command(CommandKind.DATA, make_origin(1, 1), 1, 1, sealed, flags)
     assert not is_atomic(command)
     assert [bytes(batch) for _, _, batch in iter_data(command)] == [BATCH] * 2

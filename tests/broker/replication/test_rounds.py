@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, HEDGE_S, ROUND_BYTES_MAX, SMALL_ACCEPT_BYTES
-from corgi.core.paxos.messages import Accept, Accepted, Round
+from corgi.core.paxos.messages import Accept, Round
 from corgi.core.paxos.node_messages import Heartbeat
 from memory_cluster import Cluster
 from one_node import a_batch
@@ -129,16 +128,6 @@ def test_waiting_values_are_bounded(cluster: Watched) -> None:
         assert waiting is None or waiting.bytes < ROUND_BYTES_MAX
     assert any(to == spare for _, to, _ in cluster.frames)
     assert any(sender == spare for sender, _, _ in cluster.frames), "its votes keep the leader's window open"
-
-
-def test_earlier_release_gets_plain_accepts_at_once() -> None:
-    cluster = Watched(versions={NodeId(3): levels.PEER_VERSIONS[levels.SHARED_ROUNDS - 1]})
-    for _ in range(3):
-        assert all(cluster.write(*GROUPS))
-    frames = [frame for _, _, frame in cluster.frames]
-    assert {type(frame) for frame in frames} == {Accept, Accepted}
-    assert len(frames) == 3 * len(GROUPS) * 4
-    assert all(frame.commit < frame.slot for frame in frames if type(frame) is Accept)
 
 
 @pytest.mark.parametrize(("group", "lengths", "size"), [(1, (), 0), (1, (5,), 4), (1, (2, 2), 4), (9999, (0,), 0)])

@@ -27,8 +27,8 @@ each_role = pytest.mark.parametrize("role", ["leader", "follower"])
 
 
 class ReadCluster(Cluster):
-    def __init__(self, nodes=3, *, is_upgraded=True):
-        super().__init__(nodes, groups=1, rise_after_s=0.0 if is_upgraded else 1e6)
+    def __init__(self, nodes=3):
+        super().__init__(nodes, groups=1, rise_after_s=0.0)
         self.run(1.5, 0.02)
         self.log.clear()
 
@@ -68,13 +68,6 @@ def test_barrier_writes_nothing(nodes, role):
     cluster.settle()
     assert results == [errors.OK]
     assert [wal.synced_position for wal in cluster.wals.values()] == positions
-
-
-def test_barrier_is_a_command_below_its_feature_level():
-    cluster = ReadCluster(is_upgraded=False)
-    results = cluster.read(cluster.member("follower"))
-    cluster.run(0.1)
-    assert (results, cluster.sent(AskReadSlot | ConfirmBallot)) == ([errors.OK], [])
 
 
 def test_barriers_of_one_iteration_share_a_question():

@@ -28,7 +28,6 @@ pytestmark = pytest.mark.long
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 ALL = NamesOf(2)
-WITHOUT_QUESTIONS = 3  # a peer protocol version that predates queries
 
 
 class Heard:
@@ -151,15 +150,6 @@ def test_follower_redirects_to_the_leader() -> None:
     cluster.run(0.05)
     assert told.names == ["billing"]
     assert sent(cluster, Question) == [(THREE, TWO), (THREE, ONE)]
-
-
-def test_older_node_is_not_queried() -> None:
-    cluster = started(versions={ONE: WITHOUT_QUESTIONS})
-    keep(cluster, "billing")
-    told = ask(cluster, TWO)
-    cluster.run(0.05)
-    assert told.names == ["billing"]
-    assert not sent(cluster, Question)
 
 
 def test_chunked_answer_is_requested_again_after_a_loss() -> None:

@@ -187,17 +187,17 @@ def test_values_of_unknown_length_are_requested_singly() -> None:
     assert all(isinstance(question, ReadSlot) for _, question in missing.asked)
 
 
-def test_repair_reply_size_is_bounded() -> None:
+def test_repair_reply_size_is_bounded(monkeypatch) -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     node = cluster.nodes[TWO]
-    slots = tuple(Slot(slot) for slot in range(1, 6))
-    node.groups[G].replica.learner.prefix = Slot(5)
+    slots = tuple(Slot(node.groups[G].replica.prefix + ahead) for ahead in range(1, 6))
+    node.groups[G].replica.learner.prefix = slots[-1]
     for slot in slots:
         node.values.tail.put(G, slot, bytes(100 * KIB))
-    cluster.posted.clear()
+    answers: list[SlotsRead] = []
+    monkeypatch.setattr(node.network, "send", lambda _peer, message, _payload: answers.append(message))
     node.storage.repairs.on_read_slots(ONE, ReadSlots(G, slots, (Ballot(0),) * 5), node.groups[G])
-    answers = [message for _, _, message, _ in cluster.posted if isinstance(message, SlotsRead)]
     assert [message.slots for message in answers] == [slots[:3]]
 
 

@@ -17,9 +17,9 @@ WEEK_MS, YEAR_MS = 7 * DAY_MS, 365 * DAY_MS
 HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
 
-def cluster_of(nodes: int, level: int = levels.FIRST) -> Cluster:
-    """Start a cluster at the first feature level, and raise it to the newest unless ``level`` is the first."""
-    rise_after_s = RISE_AFTER_S if level == levels.FIRST else 0.0
+def cluster_of(nodes: int, level: int = levels.SERVED) -> Cluster:
+    """Start a cluster that serves, and raise it to the newest feature level if ``level`` is that."""
+    rise_after_s = RISE_AFTER_S if level == levels.SERVED else 0.0
     cluster = Cluster(nodes, groups=1, wrong_ms={NodeId(n): 0 for n in range(1, nodes + 1)}, rise_after_s=rise_after_s)
     cluster.run(2.0, 0.01)
     assert {node.groups[GROUP].level for node in cluster.nodes.values()} == {level}

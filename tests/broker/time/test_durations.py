@@ -8,10 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.broker.queues.queue_cluster import TOPIC, Client, QueueCluster
 
-from corgi.base import levels
-from corgi.base.command import VALUE_HEADER
 from corgi.base.ids import CHECKPOINTS
-from corgi.base.ports import RecordKind
 from corgi.base.records import encode_batch
 from corgi.broker.time.ticks import SLOW_TICK_S, TICK_S
 from corgi.core.state.cursors import read_checkpoint
@@ -147,27 +144,7 @@ def test_clients_see_deadlines_as_dates():
     assert [when for settlement in stored for _, when, _ in settlement.tries] == [expected]
 
 
-@ENTRIES
-def test_deadline_from_the_earlier_level_is_kept(entry, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(levels, "NEWEST", levels.MOVED_DEADLINES)
-        patch.delitem(levels.PEER_VERSIONS, levels.ELAPSED_TIME)
-        world = QueueCluster()
-        ends_at = withhold(world, 10_000, entry)
-        values = [one.payload for one in world.wals[1].durable if one.kind is RecordKind.ACCEPT]
-        assert {VALUE_HEADER.unpack_from(value)[2::4] for value in values} == {(0, 0)}, "release 0.4.0 wrote the same"
-    restart_all(world)
-    world.run(3.0, 0.05)
-    assert machine(world).level == levels.NEWEST
-    world.clock.offset_ms = YEAR_MS
-    fail_over(world)
-    assert 0 <= lateness_s(world, ends_at) < 1.0
-
-
-@pytest.mark.parametrize("has_elapsed_time", [False, True])
-def test_step_of_the_date_expires_no_producer(has_elapsed_time, monkeypatch):
-    if not has_elapsed_time:
-        monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
+def test_step_of_the_date_expires_no_producer():
     world = QueueCluster()
     world.clock_hold_s = 0.0
     restart_all(world)

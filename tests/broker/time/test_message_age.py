@@ -18,7 +18,7 @@ from clock_world import (
 from corgi.base import levels
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize("level", [levels.FIRST, levels.NEWEST])]
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("level", [levels.SERVED, levels.NEWEST])]
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

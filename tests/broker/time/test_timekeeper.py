@@ -146,7 +146,7 @@ def test_step_of_a_majority_moves_the_date_at_once_and_is_confirmed_later(nodes)
     assert clock_warnings(replies(cluster)) == []
 
 
-@pytest.mark.parametrize("level", [levels.FIRST, levels.NEWEST])
+@pytest.mark.parametrize("level", [levels.SERVED, levels.NEWEST])
 def test_nodes_without_a_date_store_messages_and_name_the_clocks(level):
     cluster = cluster_of(3, level)
     for node in cluster.members:

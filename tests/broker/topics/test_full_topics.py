@@ -209,7 +209,8 @@ async def test_acknowledged_jobs_do_not_count_although_an_earlier_one_is_stuck(v
     await mq.publish("full", b"stuck")
     await mq.leases.receive("full", group="workers", lease="1h", wait=PATIENCE_S)
     for _ in range(3):
-        await fill(mq)
+        await mq.publish_many("full", [(None, TENTH)] * 10)  # one by one, the stuck job could displace the last
+        await asyncio.sleep(0.5)
         await refused(mq.publish("full", b"late"))
         await acknowledge(mq, 10)
 

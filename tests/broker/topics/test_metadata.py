@@ -88,7 +88,7 @@ def test_topics_are_created_altered_and_deleted() -> None:
     node.create("t", 2)
     again = client.call(m.CreateTopic("t", 2))
     assert (again.error, isinstance(again, m.TopicReply)) == (errors.TOPIC_EXISTS, True)
-    assert client.call(m.CreateTopic("__own", 1)).error == errors.INVALID_TOPIC_NAME
+    assert client.call(m.CreateTopic("__meta", 1)).error == errors.INVALID_TOPIC_NAME
     altered = client.call(m.AlterTopic("t", 3, {"retention_ms": "1000"}))
     assert len(altered.topic.groups) == 3
     assert altered.topic.config == {"retention_ms": "1000"}

@@ -14,7 +14,7 @@ from corgi.base.records import encode_batch
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.topics.retention import Retention
 from corgi.core.state.chunking import encode_chunked
-from corgi.core.state.commands import encode_feature_level, encode_log_start, encode_partition_open
+from corgi.core.state.commands import encode_log_start, encode_partition_open
 from corgi.core.state.mirrored import encode_mirrored
 from corgi.mirror.batches import empty_batch
 from one_node import OneNode, produce_of
@@ -29,8 +29,8 @@ class Partition:
     def __init__(self, level: levels.Level = levels.NEWEST, **settings: str) -> None:
         self.node = node = OneNode(groups=1)
         self.group = node.groups[0]
-        self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
         self.topic = node.create(config=KEPT | settings)
+        self.group.machine.level = level  # also a level below SERVED, as in the log of an earlier release
         self.log = node.log(self.topic, 0)
         self.retention = Retention(node, node.timekeeper.deletion_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
 
@@ -106,9 +106,8 @@ def test_trim_into_a_gap_is_exact_from_level_5(level: levels.Level, start: int) 
     assert one.log.start == start
 
 
-@pytest.mark.parametrize("level", [levels.MIRRORS, levels.NEWEST])
-def test_untimed_messages_age_from_their_arrival(level: levels.Level) -> None:
-    one = Partition(level)
+def test_untimed_messages_age_from_their_arrival() -> None:
+    one = Partition()
     one.publish(NONE, NONE)
     assert (one.start_after(4), one.start_after(4)) == (0, 2)
 
@@ -125,14 +124,12 @@ def test_copied_untimed_message_is_not_as_old_as_its_predecessor() -> None:
     assert (one.start_after(4), one.start_after(4)) == (1, 2)
 
 
-@pytest.mark.parametrize("level", [levels.MIRRORS, levels.NEWEST])
 @pytest.mark.parametrize("last", [NONE, OLD, NOW])
-def test_untimed_messages_in_a_chunk_age_one_by_one(level: levels.Level, last: int | None) -> None:
-    one = Partition(level)
+def test_untimed_messages_in_a_chunk_age_one_by_one(last: int | None) -> None:
+    one = Partition()
     one.publish(NONE, NONE)
     assert one.start_after(4) == 0
     one.publish(NONE, last, last)
-    one.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
     one.merge()
     assert (one.start_after(4), one.start_after(5)) == (2, 5)
 

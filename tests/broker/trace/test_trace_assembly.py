@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from traced_partition import TracedPartition
 
-from corgi.base import dead_letters, errors, levels
+from corgi.base import dead_letters, errors
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import Offset
 from corgi.base.murmur2 import slice_of
@@ -14,7 +14,6 @@ from corgi.base.settlements import Cause
 from corgi.base.trace_records import DEAD, CommitDetail, FailedAttempt
 from corgi.broker.trace import assembly, timeline
 from corgi.core.state.transaction_rules import encode_marker, encode_transaction_open
-from corgi.wire.group_messages import Commit, CommitEntry
 from corgi.wire.trace_messages import RecordTrace, TraceMessages
 
 
@@ -181,17 +180,6 @@ def test_the_note_of_a_transaction_replaces_what_a_later_commit_left_open(world:
     detail = CommitDetail(((0, 2),), failures=(FailedAttempt(1, 3, "declined", DEAD),))
     assert not world.call(RecordTrace("id", "g", "m", world.topic, 0, commit=detail)).error
     assert [world.kinds(offset) for offset in range(3)] == [["done"], ["dead"], ["done"]]
-
-
-def test_nothing_new_is_written_below_level_3() -> None:
-    world = TracedPartition(level=levels.Level(2))
-    refused = world.call(RecordTrace("id", "g", "m", world.topic, 0, (FailedAttempt(0, 1, "declined"),)))
-    assert errors.BY_NUMBER[refused.error].code == "unsupported-version"
-    for detail in (None, CommitDetail(((0, 2),))):
-        entry = CommitEntry(world.topic, 0, 0, 0, -1, Offset(2), detail=detail)
-        assert world.call(Commit("g", "", 1_000, (entry,))).entries == (0,)
-    assert world.history.count == 2
-    assert world.history.entry(0).length == world.history.entry(1).length
 
 
 def test_a_long_trace_says_how_many_events_it_omits(world: TracedPartition, monkeypatch: pytest.MonkeyPatch) -> None:

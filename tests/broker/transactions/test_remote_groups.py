@@ -97,6 +97,7 @@ def test_transaction_continues_on_another_node(world: DrainedFixture) -> None:
     assert code(caller.call(end_of(who, commit=True))) == "transaction-fenced"
     assert code(caller.call(end_of(later, commit=True))) == "ok"
     assert world.stored() == [[b"x", b"x"]] * 2
+    world.cluster.run(1.0, 0.05)  # the markers are confirmed lazily
     assert world.decisions(1).get("p").state == Phase.DONE
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from corgi.base import levels
 from corgi.base.formatting import format_bytes, format_duration
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.impairments import Cause, why_blocked
-from corgi.base.levels import SERVED
 from corgi.base.stop_check import (
     CATCHING_UP,
     LAG_S_MAX,
@@ -45,8 +45,10 @@ def unready_reasons(node: Node) -> list[str]:
         return ["the node is recovering from its peers and does not vote yet"]
     if node.membership.levels.founding:
         return ["the new cluster is activating its feature level"]
-    if node.meta.level < SERVED or any(group.is_gated and not node.options.is_memory(group.id) for group in groups):
-        return [f"the cluster rises to feature level {SERVED} once all members are connected; see: corgi cluster level"]
+    if node.meta.level < levels.SERVED or any(
+        group.is_gated and not node.options.is_memory(group.id) for group in groups
+    ):
+        return [f"the cluster rises to feature level {levels.SERVED} once all members are connected"]
     lag = node.election.progress.lag
     lag.refresh(node.clock.now())
     if lag.seconds > LAG_S_MAX:

@@ -11,7 +11,6 @@ from typing import cast
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.levels import SERVED
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.declarations import Declarations
 from corgi.broker.node.agenda import Agenda
@@ -106,7 +105,7 @@ class Requests:
                 if permitted is None:
                     return
                 message, payload = permitted
-            if self._meta.level < SERVED and kind not in BEFORE_SERVING:
+            if self._meta.level < levels.SERVED and kind not in BEFORE_SERVING:
                 raise levels.not_served()
             self._counts[kind] = self._counts.get(kind, 0) + 1
             handler.scope.wake()

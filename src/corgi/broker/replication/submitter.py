@@ -17,11 +17,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from corgi.base import errors
+from corgi.base import errors, levels
 from corgi.base.command import Body, CommandKind, encode_append
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
-from corgi.base.levels import SERVED
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.paxos_groups.proposals import NO_FENCE, Proposals
@@ -70,7 +69,7 @@ class Submitter:
         found = self._ctx.groups[group]
         proposals = found.proposals
         self._ctx.flush_again = True
-        if (found.machine.level < SERVED or self.gate.waiting) and self.gate.holds(found, kind):
+        if (found.machine.level < levels.SERVED or self.gate.waiting) and self.gate.holds(found, kind):
             self._hold(found, kind, body, done, timeout_s, leader_ack, frees_space=frees_space, fence=fence)
             return
         error, ballot, flags = errors.OK, NO_FENCE, 0
@@ -79,7 +78,7 @@ class Submitter:
         if type(fence) is not Unfenced and (fence is not None or kind is not CommandKind.BARRIER):
             ballot = found.replica.ballot
             if found.replica.leading and fence in (None, ballot) and not found.stopped_at:
-                flags, body = seal(kind, bytes(body), ballot, found.machine.level)
+                flags, body = seal(bytes(body), ballot, found.machine.level)
             else:
                 error = errors.NOT_LEADER
         if error:

@@ -1,7 +1,8 @@
 """The direct path of a blocking publish: the caller's thread encodes, sends and receives by itself (ADR 86).
 
 It applies to a small, plain message whose partition is idle. On anything but a prompt success, the event loop takes
-over the same batch, so retries, failovers and errors are those of every publish. ``core.tickets`` has the handshake.
+over the same batch, so retries, failovers and errors are those of every publish.
+``client/core/tickets`` has the handshake.
 """
 
 from __future__ import annotations

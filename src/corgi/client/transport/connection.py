@@ -38,7 +38,7 @@ _NOTHING = memoryview(b"")
 
 
 class Core(Protocol):
-    """The part of ``core.client.Client`` that receives the events of links."""
+    """The part of ``client.core.client.Client`` that receives the events of links."""
 
     credentials: Credentials
     routing: Routing

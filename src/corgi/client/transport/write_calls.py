@@ -2,7 +2,7 @@
 
 Inside a call, errors keep the code of the last failure, so that its steps can act on it. Only the outermost call turns
 a refusal into "timeout" or "outcome-unknown", if any of its writes has succeeded or is in doubt. Plain publishes are
-batches and not requests; ``core.delivery_results`` ends them with the same function, ``write_error``.
+batches and not requests; ``client.core.delivery_results`` ends them with the same function, ``write_error``.
 
 Invariant: a call that raises a refusal has no unfinished write.
 """

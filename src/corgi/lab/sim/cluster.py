@@ -9,7 +9,7 @@ from functools import partial
 
 from corgi.base import levels
 from corgi.base.command import Buffer
-from corgi.base.ids import NodeId, Slot, next_boot
+from corgi.base.ids import GroupId, NodeId, Slot, next_boot
 from corgi.base.levels import Level
 from corgi.base.limits import APPLY_PER_TURN, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.base.ports import SnapshotName
@@ -148,6 +148,7 @@ class Cluster:
         self.bucket = self.bucket_at(LOCATION) if options.object_bytes else None
         self.log_starts = LogStarts(self.findings, self.chunks)
         self.elapsed_time = ElapsedTimeCheck(self.findings)
+        self.gate_judged: dict[GroupId, Slot] = {}
         self.network = SimNetwork(world, options.network)
         self.members = tuple(NodeId(number) for number in range(1, options.nodes + 1))
         self.founders = self.members[: options.founders or None]

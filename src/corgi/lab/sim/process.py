@@ -31,6 +31,7 @@ from corgi.core.state.machine import Machine, Outcome
 from corgi.lab.sim.checks.disk_memory import DiskMemory
 from corgi.lab.sim.checks.elapsed_time import ElapsedTimeCheck
 from corgi.lab.sim.checks.findings import Findings, Focus
+from corgi.lab.sim.checks.gate import watched_gate
 from corgi.lab.sim.checks.ledger import Ledger
 from corgi.lab.sim.checks.log_starts import Apply
 from corgi.lab.sim.checks.observed import ObservedCluster
@@ -114,6 +115,7 @@ class Surroundings(ObservedCluster, Protocol):
     findings: Findings
     ledger: Ledger
     elapsed_time: ElapsedTimeCheck
+    gate_judged: dict[GroupId, Slot]
     computers: dict[NodeId, Computer]
     on_apply: list[Callable[[Machine, Slot, Buffer], None]]
     on_batches: Callable[[NodeId, Produce | Spool, memoryview], None]
@@ -204,6 +206,8 @@ class Process:
     def _watch(self, group: Group) -> None:
         apply = self.cluster.log_starts.watched(self.id, group.machine)
         apply = self.cluster.elapsed_time.watched(group.machine, apply)
+        if not self.node.options.is_memory(group.id):
+            apply = watched_gate(self.cluster.findings, self.cluster.gate_judged, group.machine, apply)
         apply = self.cluster.chunks.watched(group.machine, apply)
         setattr(group.machine, "apply", self._counted(group.machine, apply))  # noqa: B010 - it looks, and changes nothing
         self.seen.append(0)

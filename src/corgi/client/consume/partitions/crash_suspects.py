@@ -1,4 +1,7 @@
-"""The starts of messages on a plain topic that may have killed a worker. ``core/attempt_counts`` has the steps."""
+"""The starts of messages on a plain topic that may have killed a worker.
+
+``client/core/attempt_counts`` has the steps.
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ OF_STEPS = (
     "chosen-without-quorum", "false-commit", "diverged", "answer-not-durable", "amnesiac-vote", "founded-twice",
     "forward-out-of-ballot", "change-out-of-turn", "log-time-ahead", "early-answer", "split-generation",
     "stale-commit", "unanswered", "log-start", "node-failed", "restless", "left-waiting", "client-failed",
-    "elapsed-ahead", "chunk-changed", "no-progress", "forgotten-work", "abandoned-wait",
+    "elapsed-ahead", "chunk-changed", "no-progress", "forgotten-work", "abandoned-wait", "served-too-early",
 )  # fmt: skip
 OF_CLIENTS = (
     *[name for name in CHECKS if name != "write-gap"],  # only a chaos run sets a limit for it

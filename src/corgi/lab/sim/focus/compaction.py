@@ -69,8 +69,7 @@ class Compaction(Scenario):
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         """Reach the newest feature level at once, after the first passes, or never."""
-        rise_after_s = chance.choice((0.0, 0.0, 1.5, 1.5, inf))
-        return replace(drawn, groups=1, clock_skew=False, compaction_bytes_min=1, rise_after_s=rise_after_s)
+        return replace(drawn, groups=1, clock_skew=False, compaction_bytes_min=1)
 
     def start(self) -> None:
         self.cluster.on_apply.append(self.model.applied)
@@ -162,9 +161,7 @@ class Compaction(Scenario):
     # ---- the end of the run
 
     def _waste(self) -> list[str]:
-        """Describe what compaction has yet to remove. Below its feature level, transactions are not compacted."""
-        if self.cluster.options.rise_after_s == inf:
-            return []
+        """Describe what compaction has yet to remove."""
         for node in self.cluster.up():
             process = self.cluster.process_of(node)
             machine = process.node.groups[0].machine if process is not None else None
@@ -186,7 +183,7 @@ class Compaction(Scenario):
         records = self.model.records
         self.cluster.count("changelog_records", len(records))
         self.context.history.other_operations += len(records) + len(self._readings)
-        self.tally.judge("not-compacted", self.cluster.options.rise_after_s < inf)
+        self.tally.judge("not-compacted")
         if self.world.now >= self._clean_by:
             for text in self._waste():
                 self.context.violate("not-compacted", text)
