@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from corgi.client.core.attempt_counts import AttemptCounts, Count, Mark
 from corgi.client.core.parked_keys import PARKED_MAX, ParkedKeys
 from corgi.client.core.progress import Progress
-from corgi.client.core.unit_notes import COUNTS_MAX, NO_NOTES, decode_notes, encode_notes, notes_of
+from corgi.client.core.unit_notes import COUNTS_MAX, NO_NOTES, UnitNotes, decode_notes, encode_notes, notes_of
 from corgi.wire.group_bounds import METADATA_CHARS_MAX
 
 
@@ -42,7 +42,7 @@ class Consumer:
 
     def park(self, choice):
         heads = {at: rest for at, rest in self.heads().items() if choice >> at % 4 & 1 or self.parked.has_dropped(at)}
-        cut = self.parked.cut_for(self.progress, heads, [at for rest in heads.values() for at in rest])
+        cut = self.parked.cut_for(self.progress, heads, [at for rest in heads.values() for at in rest], exact=True)
         if cut is not None:
             dropped = {head: [at for at in rest if at < cut] for head, rest in heads.items() if head < cut}
             keys = {head: self.keys[head] for head in dropped}
@@ -82,7 +82,15 @@ def test_largest_notes_fit_in_the_metadata():
     notes = notes_of(checkpoint, Progress(base), counts, parked)
     metadata = encode_notes(notes, checkpoint)
     assert len(metadata) <= METADATA_CHARS_MAX
-    assert decode_notes(metadata, checkpoint) == notes
+    assert decode_notes(metadata, checkpoint) == notes.shortened()
+
+
+@given(st.lists(st.integers(0, 300), min_size=PARKED_MAX + 1, max_size=PARKED_MAX + 9))
+def test_shortened_notes_cover_no_unfinished_message(offsets):
+    notes = UnitNotes(0, (), 400, tuple([(offset, None) for offset in offsets]))
+    stored = decode_notes(encode_notes(notes, (0, ())), (0, ()))
+    assert len(stored.parked) == PARKED_MAX
+    assert not any(stored.parked_keys().is_complete(offset, None) for offset in offsets)
 
 
 def test_only_a_crash_in_isolation_is_charged():

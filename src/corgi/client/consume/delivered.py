@@ -390,9 +390,10 @@ class AssignedUnit:
         return self.state is UnitState.ACTIVE
 
     def take_cursor(self, cursor: Assigned | CursorInfo) -> None:
-        """Record the cursor that the unit starts from."""
+        """Record the cursor that the unit starts from. It keeps its notes of that version, which are not shortened."""
+        if self.notes is NO_NOTES or self.version != cursor.version:
+            self.notes = decode_notes(cursor.metadata, (cursor.offset, cursor.ranges))
         self.version = cursor.version
-        self.notes = decode_notes(cursor.metadata, (cursor.offset, cursor.ranges))
         self.metadata = cursor.metadata.partition(PREFIX)[0]
 
     def begin(

@@ -22,14 +22,14 @@ from itertools import chain
 from corgi.base.offset_ranges import union
 from corgi.client.core.progress import RANGES_MAX, Progress, Range
 
-PARKED_MAX = 100  # per unit; their notes must fit in a checkpoint's metadata
+PARKED_MAX = 100  # per unit in the stored notes, which must fit in a checkpoint's metadata
 Unfinished = tuple[int, int | None]  # an offset, and the digest of the key whose later messages are unfinished too
 
 
 class ParkedKeys:
     """The parked keys of one unit, including those of earlier owners. Nothing is known from ``end`` on."""
 
-    __slots__ = ("_anchor", "_cut", "_heads", "_keyless", "_keys", "_with_dropped", "end")
+    __slots__ = ("_anchor", "_blocker", "_cut", "_heads", "_keyless", "_keys", "_with_dropped", "end")
 
     def __init__(self, end: int = 0, unfinished: Iterable[Unfinished] = ()) -> None:
         self.end = end
@@ -37,6 +37,7 @@ class ParkedKeys:
         self._keyless: set[int] = set()
         self._cut = 0
         self._anchor = -1
+        self._blocker = -1  # the message at which ``cut_for`` last stopped
         self._heads: dict[int, int | None] = {}  # the digests of this owner's heads, by offset
         self._with_dropped: set[int] = set()  # the heads whose followers must be read again
         self._add(unfinished)
@@ -55,13 +56,22 @@ class ParkedKeys:
         """Return whether a finished head has dropped followers. No key can be parked until they are read again."""
         return any(head not in progress.open for head in self._with_dropped)
 
-    def cut_for(self, progress: Progress, heads: Mapping[int, object], followers: Iterable[int]) -> int | None:
-        """Return the offset below which these heads' followers can be dropped, or None if it would not advance."""
+    def is_blocked(self, progress: Progress, heads: Mapping[int, object]) -> bool:
+        """Return whether the cut cannot have advanced since ``cut_for``, whose cost grows with the heads."""
+        return self._blocker in progress.open and self._blocker not in heads
+
+    def cut_for(
+        self, progress: Progress, heads: Mapping[int, object], followers: Iterable[int], *, exact: bool
+    ) -> int | None:
+        """Return the offset below which these heads' followers can be dropped, or None if it would not advance.
+
+        With ``exact``, the stored notes must have every key, since the next owner may repeat nothing.
+        """
         waiting, count, cut = set(followers), 0, progress.position
         for offset in progress.open:
             count += offset in heads
-            if count > PARKED_MAX or not (offset in heads or offset in waiting):
-                cut = offset
+            if (exact and count > PARKED_MAX) or not (offset in heads or offset in waiting):
+                cut = self._blocker = offset
                 break
         return cut if cut > self._cut and min(waiting, default=cut) < cut else None
 

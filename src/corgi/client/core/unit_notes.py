@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from base64 import b85decode, b85encode
 from hashlib import blake2b
+from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
 
 from corgi.client.core.attempt_counts import AttemptCounts, Count
-from corgi.client.core.parked_keys import ParkedKeys, Unfinished
+from corgi.client.core.parked_keys import PARKED_MAX, ParkedKeys, Unfinished
 from corgi.client.core.progress import Progress, Range
 from corgi.wire.group_bounds import METADATA_CHARS_MAX
 
@@ -36,6 +37,12 @@ class UnitNotes(NamedTuple):
     def parked_keys(self) -> ParkedKeys:
         return ParkedKeys(self.base + self.parked_end, [(self.base + at, digest) for at, digest in self.parked])
 
+    def shortened(self) -> UnitNotes:
+        """Return the part that is stored. It ends at the first parked key that does not fit."""
+        parked = sorted(self.parked, key=itemgetter(0))
+        end = min([self.parked_end, *[at for at, _ in parked[PARKED_MAX:]]])
+        return UnitNotes(self.base, self.counts[:COUNTS_MAX], end, tuple(parked[:PARKED_MAX]))
+
 
 NO_NOTES = UnitNotes()
 Checkpoint = tuple[int, tuple[Range, ...]]
@@ -45,7 +52,7 @@ _decode = msgspec.msgpack.Decoder(tuple[bytes, UnitNotes]).decode
 def notes_of(checkpoint: Checkpoint, progress: Progress, counts: AttemptCounts, parked: ParkedKeys) -> UnitNotes:
     """Return the notes for a checkpoint."""
     base, ranges = checkpoint
-    oldest = counts.unfinished(progress)[:COUNTS_MAX] if counts.by_offset else []
+    oldest = counts.unfinished(progress) if counts.by_offset else []
     parked_end = min(parked.end, ranges[-1][1]) if ranges else base
     if not oldest and parked_end <= base:
         return NO_NOTES
@@ -61,7 +68,7 @@ def notes_of(checkpoint: Checkpoint, progress: Progress, counts: AttemptCounts, 
 def encode_notes(notes: UnitNotes, checkpoint: Checkpoint, label: str = "") -> str:
     """Return the metadata for a commit of this checkpoint. It begins with the ``label``, unless that is long."""
     label = label if len(label) <= LABEL_CHARS_MAX else ""
-    text = label + PREFIX + b85encode(msgspec.msgpack.encode((_digest(checkpoint), notes))).decode()
+    text = label + PREFIX + b85encode(msgspec.msgpack.encode((_digest(checkpoint), notes.shortened()))).decode()
     is_too_long = len(text) > METADATA_CHARS_MAX and notes.counts
     return encode_notes(notes._replace(counts=()), checkpoint, label) if is_too_long else text
 

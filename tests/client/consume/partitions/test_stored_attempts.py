@@ -11,6 +11,7 @@ from tests.client.consume.runner_variants import MemoryStore
 import corgi
 from corgi.cli import sub
 from corgi.client.consume.partitions import parking, streams
+from corgi.client.core.parked_keys import PARKED_MAX
 from waiting import eventually
 
 
@@ -232,6 +233,45 @@ async def test_failing_keys_stall_no_other_key(mq, name, small_limits, options, 
     handled[None].sort()
     assert handled == {key: list(range(first, 600, 5)) for first, key in enumerate(keys)}
     assert (await mq.groups.describe("g")).lag == 0
+
+
+@pytest.mark.parametrize("run", ["run", "iterate"])
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_more_failing_keys_than_the_notes_hold_stall_no_other_key(mq, name, monkeypatch, run, restarts):
+    monkeypatch.setattr(streams, "OPEN_MAX", 400)
+    await mq.topics.create(name, partitions=1)
+    bad = [b"%d" % number for number in range(PARKED_MAX + 50)]
+    keys = [key for one in bad for key in (one, b"good")] * 6
+    for first in range(0, len(keys), 100):
+        await mq.publish_many(name, [(key, b"") for key in keys[first : first + 100]])
+    failing, handled, attempts = set(bad), [], []
+
+    async def handle(message):
+        if message.key in failing:
+            attempts.append((message.offset, message.attempt))
+            raise ConnectionError
+        handled.append(message.offset)
+
+    def until_handled(count):
+        return eventually(lambda: len(set(handled)) == count, lambda: len(set(handled)), timeout_s=99)
+
+    options = {"run": run, "backoff": "4s", "backoff_max": "4s", "attempts": 1000}
+    async with worker(mq, handle, name, **options):
+        await until_handled(len(keys) // 2)
+        failing.remove(bad[0])
+        await until_handled(len(keys) // 2 + 6)
+        await asyncio.sleep(10)
+        assert len(attempts) == len(set(attempts)), "reading again keeps all counts"
+        if not restarts:
+            failing.clear()
+            await until_handled(len(keys))
+        assert len(handled) == len(set(handled))
+    failing.clear()
+    async with worker(mq, handle, name, **options):
+        await until_handled(len(keys))
+    for key in bad:
+        offsets = [offset for offset in dict.fromkeys(handled) if keys[offset] == key]
+        assert offsets == sorted(offsets)
 
 
 async def test_checkpoint_covers_no_parked_message(mq, name, small_limits):

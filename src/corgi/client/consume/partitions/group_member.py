@@ -38,6 +38,7 @@ from corgi.client.consume.partitions.streams import Streams
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.membership import Membership
 from corgi.client.core.subscriber import Start
+from corgi.client.core.unit_notes import NO_NOTES, UnitNotes
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Assigned, Unit
 
@@ -346,8 +347,11 @@ class GroupMember:
         self._drop(unit)
         self.membership.changed()
 
-    def moved(self, unit: AssignedUnit) -> None:
-        """Abandon the work in flight and restart at the committed offset, or leave that to the unit's next owner."""
+    def moved(self, unit: AssignedUnit, notes: UnitNotes = NO_NOTES) -> None:
+        """Abandon the work in flight and restart at the committed offset, or leave that to the unit's next owner.
+
+        ``notes`` are those of the unit's version, if its last commit is known to be stored.
+        """
         if unit in self._revoked:
             self._give_away(unit)
             return
@@ -358,6 +362,7 @@ class GroupMember:
         unit.end()
         self._progressed.set()
         fresh = AssignedUnit(self._settler, unit.topic, key, epoch, unit.version, unit.metadata)
+        fresh.notes = notes
         self.units[key] = fresh
         self.streams.detach(unit)
         self._begin_later(fresh, self.start_offsets.read(fresh, self.membership.member))
@@ -491,7 +496,7 @@ class GroupMember:
         if unit in self._revoked:
             self._release(unit)
         elif not self._closing:
-            self.moved(unit)
+            self.moved(unit, unit.notes)
 
     def _give_up(self, unit: AssignedUnit) -> None:
         """Release a unit whose rebalance timeout has expired, although messages are still running."""

@@ -14,19 +14,22 @@ FAILING_S = 2.0  # a key is parked only if its head has to wait for this long, s
 
 def park_failing_keys(member: GroupMember, units: Iterable[AssignedUnit], *, at_limit: bool) -> bool:
     """Return whether messages were dropped. ``at_limit``: the consumer can hold no more of them."""
-    parked = [unit for unit in units if _park(unit, at_limit=at_limit)]
+    exact = member.options.semantics == "exactly_once"
+    parked = [unit for unit in units if _park(unit, at_limit=at_limit, exact=exact)]
     for unit in parked:
         member.committer.touch(unit)
     return bool(parked)
 
 
-def _park(unit: AssignedUnit, *, at_limit: bool) -> bool:
+def _park(unit: AssignedUnit, *, at_limit: bool, exact: bool) -> bool:
     if not unit.failing or not unit.may_begin() or unit.parked.needs_rewind(unit.progress):
         return False
     if not at_limit and unit.lanes.waiting + unit.progress.unread_ranges < FOLLOWERS_MIN:
         return False
+    if unit.parked.is_blocked(unit.progress, unit.failing):
+        return False
     followers = {at: [one.offset for one in unit.lanes.queued(head.key)] for at, head in unit.failing.items()}
-    cut = unit.parked.cut_for(unit.progress, unit.failing, chain(*followers.values()))
+    cut = unit.parked.cut_for(unit.progress, unit.failing, chain(*followers.values()), exact=exact)
     if cut is None:
         return False
     heads = {offset: head.key for offset, head in unit.failing.items() if offset < cut}
