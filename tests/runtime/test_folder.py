@@ -433,4 +433,4 @@ def test_a_node_that_joins_does_not_bring_a_newer_feature_level_with_it(tmp_path
     arguments = {"memory_groups": 0, "incarnation": b"i" * 16, "founders": (1, 2, 3), "members": ()}
     folder = Folder.join(tmp_path / "node", b"c" * 16, NodeId(4), 1, segment_bytes=2**20, **arguments)
     folder.close()
-    assert folder.level == levels.FIRST
+    assert folder.level == 2

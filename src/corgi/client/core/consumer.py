@@ -224,7 +224,7 @@ class Consumer:
         if not isinstance(answer, ListOffsetsReply):
             streams[0].subscription.fail(answer if isinstance(answer, CorgiError) else CorgiError("malformed-frame"))
             return
-        for stream, (number, offset, _) in zip(streams, answer.partitions, strict=True):
+        for stream, (number, offset, _found_ms) in zip(streams, answer.partitions, strict=True):
             if stream.state is not StreamState.UNPLACED:
                 continue
             if number:

@@ -37,6 +37,7 @@ from corgi.server.runtime.segments import NO_SPACE, make_segment, segment_number
 FORMAT_OF_FIRST_LEVEL = 1  # readable by release 0.1.0
 FORMAT_VERSION = 2  # used above the first feature level, so that older releases refuse the folder
 FORMAT_WITH_FOUNDING = 3  # only in the file: releases before 0.4.0 would take the key for damage
+_JOINING_LEVEL = Level(2)  # the lowest whose format has members; a higher one could raise the whole cluster
 IDENTITY = "node.json"
 LOCK = "lock"
 WAL = "wal"
@@ -279,7 +280,7 @@ class Folder:
             counts,
             segment_bytes,
             recovering=False,
-            level=levels.FIRST,  # it adopts the level of its peers, and must not raise theirs
+            level=_JOINING_LEVEL,
             incarnation=incarnation,
             initial=initial,
         )
