@@ -1,6 +1,5 @@
 """Progress that a copy gets before its results is remembered, and a forced promotion takes it back."""
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -239,9 +238,6 @@ def test_earlier_level_stores_nothing_new():
     standby.write("missing", checked_end=END)
     standby.append(is_whole=False)
     assert len(standby.log.mirror.stored()) == 10
-    jobs = encode_copied_jobs([JobEntry(TOPIC, 0, 0, 1, results="missing")], level=level)
-    offsets = encode_mirrored([MirrorEntry(TOPIC, 0, results="missing")], b"", level)
-    assert [len(msgspec.msgpack.decode(body[4:])[0]) for body in (jobs, offsets)] == [7, 13]
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,13 @@ from hypothesis import strategies as st
 from restarting_driver import RestartingDriver
 from state_values import TOPIC
 
-from corgi.base import job_state, levels
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
-from corgi.base.job_state import JobEntry, Progress
 from corgi.base.records import encode_batch
 from corgi.base.settlements import Cause
 from corgi.core.state import ending_ranges, job_changes, job_endings
 from corgi.core.state.commands import encode_feature_level, encode_log_start, guard_producer_at
-from corgi.core.state.copied_jobs import encode_copied_jobs
 from corgi.core.state.ending_ranges import ENTRIES_MAX, MARKS, NO_ENDINGS, EndingRanges, Reason, with_entries
 from corgi.core.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
 
@@ -166,12 +164,6 @@ def test_command_forgets_the_endings_beyond_its_limit(monkeypatch):
     queue.settle((1, 2), (3, 4), (5, 6))
     queue.settle(reset=6, cause=Cause.RESET)
     assert queue.reasons()[::2] == [Reason.RESET, Reason.RESET, Reason.FORGOTTEN]
-
-
-def test_standby_stores_nothing_new_below_level_9():
-    item = Progress("g", 0, 1, b"", 3, unstarted=True, endings=((0, Reason.PURGED, 0, 0),), endings_end=1)
-    body = encode_copied_jobs([JobEntry(TOPIC, 0, 0, 1, items=(item,))], level=levels.RECORDED_ENDINGS - 1)
-    assert job_state.encode([[1, "g", 0, 1, b"", 3]]) in body
 
 
 @given(spans)

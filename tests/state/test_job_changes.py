@@ -161,16 +161,6 @@ def test_lease_flags_are_copied_from_their_level(level, flags):
     assert standby.machine.settled.find(SettledKey("g", TOPIC, 0)).tries[1].flags == flags
 
 
-def test_lease_flags_are_not_stored_below_their_level():
-    entry = JobEntry(TOPIC, 0, 0, 1, items=(Retries("g", (), b"", lease_flags=((1, 3),)),))
-    assert job_state.encode([2, "g", (), b"", ()]) in encode_copied_jobs([entry], level=levels.LEASE_FLAGS - 1)
-
-
-def test_examined_offset_is_not_stored_below_level_8():
-    entry = JobEntry(TOPIC, 0, 0, 1, items=(Progress("g", 0, 1, b"", examined=3),))
-    assert job_state.encode([1, "g", 0, 1, b""]) in encode_copied_jobs([entry], level=7)
-
-
 def test_examined_offset_is_copied():
     standby = Standby(levels.NEWEST)
     assert not standby.write(*set_changes("g", None, Settled(examined=3), 0))

@@ -15,7 +15,14 @@ from corgi.core.state import retry_table, settled
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.settled import Settled, Try, ranges_of, settle
 from corgi.core.state.settled_sets import SettledSets
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement, stored_form
+from corgi.core.state.settlement_records import (
+    SettledKey,
+    Settlement,
+    encode_settlement,
+    lease_runs,
+    read_settlement,
+    stored_form,
+)
 from effort import cases
 
 END = 60
@@ -69,7 +76,7 @@ def test_runs_equal_single_messages_at_both_levels(seed, monkeypatch):
         settlement = random_settlement(chance)
         expected = by_message(*model, settlement, capacity)
         for level, before in sets.items():
-            stored = stored_form(settlement, level, 0)
+            stored = as_stored(settlement, level, 0)
             if expected is None:
                 with pytest.raises(CorgiError, match="already waiting"):
                     settle(before, stored, Offset(END), level)
@@ -79,19 +86,22 @@ def test_runs_equal_single_messages_at_both_levels(seed, monkeypatch):
         model = expected or model
 
 
+def as_stored(settlement, level, shift_ms):
+    """Level 4 had a lease for each message, and its deadlines in log time."""
+    if level >= levels.LEASED_RUNS:
+        return stored_form(settlement, shift_ms)
+    given = [(at, until, attempt) for first, end, until, attempt in lease_runs(settlement) for at in range(first, end)]
+    return msgspec.structs.replace(settlement, given=tuple(given), leased=())
+
+
 def stored_value(settlement, level, shift_ms=0):
-    [record] = read_batch(encode_settlement(KEY, stored_form(settlement, level, shift_ms), 0))
+    [record] = read_batch(encode_settlement(KEY, as_stored(settlement, level, shift_ms), 0))
     return record.value
 
 
 def test_run_is_one_entry_of_the_command():
     sizes = [len(stored_value(Settlement(leased=((0, end, 9, 1),)), levels.NEWEST)) for end in (300, 10_000)]
     assert sizes[0] == sizes[1]
-
-
-def test_level_4_stores_the_fields_of_its_release():
-    fields = msgspec.msgpack.decode(stored_value(Settlement(leased=((3, 5, 9, 1),), holder=MEMBER), LEVEL_4))
-    assert (len(fields), fields[7]) == (15, [[3, 9, 1], [4, 9, 1]])
 
 
 @pytest.mark.parametrize(("level", "expected"), [(LEVEL_4, {}), (levels.NEWEST, {0: Try(900, 1, MEMBER)})])

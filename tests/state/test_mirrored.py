@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -246,8 +245,6 @@ def test_level_4_stores_no_observations() -> None:
     copy.write(at(0))
     copy.write(at(9), **OBSERVED)
     assert len(copy.log.mirror.stored()) == 8
-    body = encode_mirrored([MirrorEntry(TOPIC, 0, open_end=15, report=MirrorReport("m"))], b"", levels.MIRRORS)
-    assert msgspec.msgpack.decode(body[4:]) == [[TOPIC, 0, -1, 0, -1, 0, -1, "", False, -1, []]]
 
 
 def test_promotion_restarts_the_idle_times():

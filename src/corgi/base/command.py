@@ -172,13 +172,6 @@ def encode_data(
     return b"".join(parts)
 
 
-def with_guard(body: Buffer, guard: tuple[int, bytes]) -> bytes:
-    """Return the body of a DATA command with one more guard, which is checked first."""
-    guards, records, appends = DATA_HEADER.unpack_from(body)
-    item = ITEM_HEADER.pack(guard[0], FORMAT_VERSION, 0, len(guard[1]))
-    return b"".join((DATA_HEADER.pack(guards + 1, records, appends), item, guard[1], body[DATA_HEADER.size :]))
-
-
 def encode_append(topic: TopicId, partition: int, batch: Buffer) -> bytes:
     """Encode the body of a DATA command that holds a single batch, the common case."""
     return b"".join((_ONE_APPEND.pack(0, 0, 1, topic, partition, len(batch)), batch))

@@ -219,8 +219,7 @@ class DelayRequests(Service):
     ) -> Outcome:
         ended = encode_ended(timers, self._host.wall_ms(), cancelled=True)
         dedup_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
-        level = self._host.groups[group].level
-        records = [request_entry(DedupEntry(dedup_id, bytes(TOKEN_BYTES), 0), level)] if remember else []
+        records = [request_entry(DedupEntry(dedup_id, bytes(TOKEN_BYTES), 0))] if remember else []
         appends = [(DELAY, int(group), ended)]
         guards = [guard_timers_at(list(timers.items()))]
         wait_s = timeout_s(message.timeout_ms)

@@ -71,13 +71,12 @@ class JobWrites(Service):
         batches = [self._timer_batch(self._host.groups[group], entry) for entry in entries]
         if any(batches):
             self._router.to_publish(*message.partitions[0])
-        level = self._host.groups[group].level
         stored = [self._stored(client, entry, len(batch)) for entry, batch in zip(entries, batches, strict=True)]
         command = submit(
             self._host,
             group,
             CommandKind.COPIED_JOBS,
-            encode_copied_jobs(stored, batches, level),
+            encode_copied_jobs(stored, batches),
             timeout_s=timeout_s(message.timeout_ms),
             fence=Unfenced.GUARDED,
         )

@@ -84,7 +84,7 @@ class Mirrors(Service):
             self._host,
             group,
             CommandKind.MIRRORED,
-            encode_mirrored(message.entries, payload, self._host.groups[group].level),
+            encode_mirrored(message.entries, payload),
             timeout_s=timeout_s(message.timeout_ms),
             frees_space=not payload and self._trims(group, message),
             fence=Unfenced.GUARDED,

@@ -174,7 +174,7 @@ class MetadataQueries(Service):
         return PUSH_WEIGHT
 
     def _check_nodes(self) -> None:
-        """Report changed nodes as a change of all topics, because 0.1.0 clients refresh only the topics they use."""
+        """Report changed nodes as a change of all topics, because a client refreshes only the topics that it uses."""
         before, now = self._options, self._host.options
         self._options = now
         if (before.addresses, before.all_groups) != (now.addresses, now.all_groups):

@@ -34,11 +34,6 @@ class Command(NamedTuple):
     results: tuple[Result, ...] = ()
 
 
-def appends_with(batch: StoredBatch) -> tuple[int, Sequence[Append]]:
-    """Return the node that received ``batch``, and the batches of its command if that has a checkpoint."""
-    return _appends_of(_stored_by(batch))
-
-
 def command_of(batch: StoredBatch) -> Command:
     """Return the command that stored ``batch``, which is not from a chunk."""
     assert batch.value is not None

@@ -14,14 +14,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 
-from corgi.base.errors import BY_CODE, OVERLOADED, TOPIC_FULL
+from corgi.base.errors import OVERLOADED, TOPIC_FULL
 from corgi.base.ids import NodeId
 from corgi.client.core.batch import GroupQueue, OutgoingBatch, PartitionQueue, ProduceRequest
 from corgi.client.core.congestion import grace_s
 from corgi.client.core.options import QUORUM
 from corgi.client.core.routing import NO_NODE, Routing
 
-SPOOL_FULL = BY_CODE["spool-full"].number
 STALLED_S = 0.7  # longer than a takeover plus a hedge
 ANSWER_S = 5.0  # after this long without a response, the node's disk is presumed stalled
 LEFT_BEHIND_S = 5.0  # how long to stay with a node that does not drain although the group has a new leader

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -10,6 +11,7 @@ from contextlib import suppress
 
 from corgi import Corgi, CorgiError, Message
 from corgi._internal import CallAbandonedError, limits
+from corgi.base.backoff import Backoff
 from corgi.contrib import jobs
 from corgi.contrib.celery.errors import ResultNotRead, timed_out
 from corgi.contrib.celery.outages import RECONNECT_S, History, history_of, reachable
@@ -17,7 +19,7 @@ from corgi.contrib.celery.outages import RECONNECT_S, History, history_of, reach
 AT_ONCE = 256  # concurrent requests; further keys take turns
 WAIT_S = 10.0
 TURN_S = 0.25  # the wait for one key while others have to take turns
-RETRY_S = 0.1
+RETRY_S = (0.1, 0.5)
 
 Change = tuple[bytes, bytes]  # a key and its value
 
@@ -123,6 +125,7 @@ class Watch:
         return changes
 
     async def _follow(self, turns: deque[bytes]) -> None:
+        backoff = Backoff(*RETRY_S, random.random)
         while turns:
             key = turns.popleft()
             try:
@@ -135,8 +138,10 @@ class Watch:
                     self._error = error
                     self._changed.set()
                     return
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(backoff.next())
                 messages = []
+            else:
+                backoff.reset()
             if messages and key in self._offsets:
                 self._note(key, messages)
             turns.append(key)

@@ -45,33 +45,11 @@ _LENGTH = struct.Struct(">I")
 _NOWHERE = Offset(-1)
 _NUMBER_MAX = 2**62
 _TIMER_VERSIONS = 2  # a copy gets the source's new timers before it may end the old ones
-_LEVEL_5_FIELDS = 7  # of an entry
 
 
-def encode_copied_jobs(
-    entries: Sequence[JobEntry], batches: Sequence[Buffer] = (), level: levels.Level = levels.NEWEST
-) -> bytes:
-    """Return the body of the command, without the fields that ``level`` lacks."""
-    fields = None if level >= levels.EARLY_PROGRESS else _LEVEL_5_FIELDS
-    if level < levels.RECORDED_ENDINGS:
-        form = _level_7_form if level < levels.LEASE_FLAGS else _level_8_form
-        entries = [msgspec.structs.replace(entry, items=tuple(map(form, entry.items))) for entry in entries]
-    table = job_state.encode([msgspec.structs.astuple(entry)[:fields] for entry in entries])
+def encode_copied_jobs(entries: Sequence[JobEntry], batches: Sequence[Buffer] = ()) -> bytes:
+    table = job_state.encode(entries)
     return b"".join((_LENGTH.pack(len(table)), table, *batches))
-
-
-def _level_8_form(item: Item) -> object:
-    if isinstance(item, Progress):
-        return item.__struct_config__.tag, item.group, item.first, item.end, item.bits, item.examined
-    return item
-
-
-def _level_7_form(item: Item) -> object:
-    if isinstance(item, Retries):
-        return item.__struct_config__.tag, item.group, item.cleared, item.rows, item.postponements
-    if isinstance(item, Progress):
-        return item.__struct_config__.tag, item.group, item.first, item.end, item.bits
-    return item
 
 
 def apply_copied_jobs(state: GroupState, value: Buffer, at: int, end: int) -> tuple[int, tuple[AppendResult, ...]]:

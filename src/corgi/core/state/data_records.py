@@ -80,10 +80,8 @@ def data_record(record: Record) -> tuple[int, bytes]:
     return _KINDS[type(record)], msgspec.msgpack.encode(stored)
 
 
-def request_entry(entry: DedupEntry, level: Level) -> tuple[int, bytes]:
-    """Return the record by which a repeated request of an operator is recognised, in the form for this level."""
-    if level < levels.RESERVED_DEDUP_IDS:
-        return data_record(entry)
+def request_entry(entry: DedupEntry) -> tuple[int, bytes]:
+    """Return the record by which a repeated request of an operator is recognised."""
     return data_record(ReservedEntry(entry.id, entry.token, entry.window_ms))
 
 

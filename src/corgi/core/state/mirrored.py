@@ -35,7 +35,6 @@ _BATCH = struct.Struct(">qi4xb4xhi8xqq6xi")
 VOID_MAX = 1 << 20  # offsets in one range
 _LENGTH = struct.Struct(">I")
 _CODEC_MAX = 4
-_FIELDS = {levels.MIRRORS: 11, levels.MIRROR_STATUS: 13}  # of an entry, at the levels that lack some
 _NOWHERE = Offset(-1)
 _decode = msgspec.msgpack.Decoder(list[MirrorEntry]).decode
 
@@ -44,10 +43,8 @@ Placed = tuple[int, int, int, int, int]  # base offset, position in the value, s
 assert _BATCH.size == HEADER_BYTES
 
 
-def encode_mirrored(entries: Sequence[MirrorEntry], batches: Buffer, level: levels.Level = levels.NEWEST) -> bytes:
-    """Return the body of the command, without the fields that ``level`` lacks."""
-    fields = _FIELDS.get(max(level, levels.MIRRORS))
-    table = msgspec.msgpack.encode([msgspec.structs.astuple(entry)[:fields] for entry in entries])
+def encode_mirrored(entries: Sequence[MirrorEntry], batches: Buffer) -> bytes:
+    table = msgspec.msgpack.encode(entries)
     return b"".join((_LENGTH.pack(len(table)), table, batches))
 
 

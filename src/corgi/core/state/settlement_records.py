@@ -179,12 +179,8 @@ def lease_runs(settlement: Settlement) -> list[Leased]:
     return [*[(at, at + 1, until, attempt) for at, until, attempt in settlement.given], *settlement.leased]
 
 
-def stored_form(settlement: Settlement, level: Level, shift_ms: int) -> Settlement:
-    """Return a settlement as this level stores it. ``shift_ms`` is the elapsed time minus the date."""
-    if level < levels.LEASED_RUNS:
-        settlement = msgspec.structs.replace(settlement, given=leases_by_offset(lease_runs(settlement)), leased=())
-    if level < levels.ELAPSED_TIME:
-        return settlement
+def stored_form(settlement: Settlement, shift_ms: int) -> Settlement:
+    """Return a settlement with its deadlines as dates. ``shift_ms`` is the elapsed time minus the date."""
     return msgspec.structs.replace(_shifted(settlement, -shift_ms), shift_ms=shift_ms)
 
 

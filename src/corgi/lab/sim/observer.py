@@ -5,9 +5,8 @@ It reads the simulated hardware and which nodes vote, but never a node's idea of
 
 from __future__ import annotations
 
-from math import ceil, inf
+from math import ceil
 
-from corgi.base.levels import ELAPSED_TIME
 from corgi.lab.sim.checks.true_time import Error, Periods, Span, agreed_error
 from corgi.lab.sim.cluster import Cluster
 from corgi.lab.sim.process import Process
@@ -57,8 +56,6 @@ class Observer:
         time.working.note(now, holds=working)
         time.dated.note(now, holds=working and all(process in self._have_date for process in running))
         time.full_disks.note(now, holds=any(one.disk.full for one in computers))
-        if time.elapsed_from == inf and self._has_elapsed_time():
-            time.elapsed_from = now
 
     def _note_error(self, exact: Error | None) -> None:
         """Record the current error. Earlier ones last until all nodes have heard of it, since a node keeps its date."""
@@ -94,10 +91,3 @@ class Observer:
         absent = len(self._cluster.members) - len(self._running)
         errors = [process.clock.error_s() for process in self._running]
         return agreed_error([*errors, *[1e12 * (number + 1) for number in range(absent)]]) is not None
-
-    def _has_elapsed_time(self) -> bool:
-        levels: dict[int, int] = {}
-        for process in self._running:
-            for group in process.node.groups:
-                levels[group.id] = max(levels.get(group.id, 0), group.machine.level if group.is_serving else 0)
-        return min(levels.values(), default=0) >= ELAPSED_TIME

@@ -16,6 +16,7 @@ import random
 from collections.abc import Mapping
 from typing import Protocol
 
+from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.client.transport.dialing import Connector, hand_to_loop
@@ -129,17 +130,16 @@ class PeerDialer:
 
     async def _dial(self, peer: NodeId, purpose: str) -> None:
         """Keep one connection to ``peer`` open, redialling indefinitely."""
-        delay = FIRST_RETRY_S
+        backoff = Backoff(FIRST_RETRY_S, RETRY_MAX_S, self._random.random)
         await self._peers.gate.found.wait()
         while True:
             end = await self._reach(peer, purpose)
             if isinstance(end, PeerEnd):
                 await asyncio.shield(end.lost)  # close() cancels this task, but must not cancel the future
-                delay = FIRST_RETRY_S
+                backoff.reset()
             elif end.code != "unreachable":
-                delay = REFUSED_RETRY_S
-            await asyncio.sleep(delay * (0.5 + self._random.random()))
-            delay = min(delay * 2, RETRY_MAX_S)
+                await asyncio.sleep(REFUSED_RETRY_S)
+            await asyncio.sleep(backoff.next())
 
     async def _knock(self, peer: NodeId) -> None:
         end = await self._reach(peer, KNOCK)

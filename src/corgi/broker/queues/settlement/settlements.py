@@ -33,5 +33,5 @@ def settlement_batch(host: ServiceHost, group: GroupId, key: SettledKey, settlem
     date_ms = host.wall_ms()
     level = host.groups[group].level
     if settlement.has_deadlines:
-        settlement = stored_form(settlement, level, host.elapsed_ms(group) - date_ms)
+        settlement = stored_form(settlement, host.elapsed_ms(group) - date_ms)
     return encode_settlement(key, settlement, date_ms, level)

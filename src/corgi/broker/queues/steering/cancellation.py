@@ -32,7 +32,6 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.state import dedup
-from corgi.core.state.data_records import request_entry
 from corgi.core.state.dedup import DedupEntry
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
@@ -93,10 +92,6 @@ class Cancellations(Service):
             if machine.dedup_ids.find(_entry_of(message, stage).id) is not None:
                 return stage
         return None
-
-    def _records_of(self, part: Partition, message: CancelJob, stage: Stage) -> list[tuple[int, bytes]]:
-        machine = self._host.groups[part.group].machine
-        return [request_entry(_entry_of(message, stage), machine.level)]
 
 
 def job_over(offset: int) -> CorgiError:

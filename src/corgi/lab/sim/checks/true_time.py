@@ -29,7 +29,6 @@ FAILOVER_S = 1.0  # at the start of each period of working time; it does not cou
 RESTART_S = 5.0  # of elapsed time that a node may forget when it restarts
 
 WRONG_CLOCKS = "majority of clocks wrong"
-NO_ELAPSED_TIME = "below feature level 5"
 OUTAGE = "outage"
 
 
@@ -116,7 +115,6 @@ class TrueTime:
         dated: The part of that time in which those nodes had a date.
         full_disks: When some disk was full.
         starts: When a node was started.
-        elapsed_from: When every Paxos group began to keep elapsed time.
     """
 
     def __init__(self, world: World, tally: Tally) -> None:
@@ -125,7 +123,6 @@ class TrueTime:
         self.dated = Periods()
         self.full_disks = Periods()
         self.starts: list[float] = []
-        self.elapsed_from = inf
         self._world = world
         self._tally = tally
 
@@ -149,12 +146,10 @@ class TrueTime:
     def early_by(self, deadline: Deadline, at: float) -> tuple[float, str]:
         """Return how much earlier than its deadline something may happen (s), and the exemption that this needs."""
         drift_s = SLACK_S + 2 * DRIFT * max(0.0, deadline.due - deadline.set_at)
-        if deadline.kind is Kind.DURATION and deadline.set_at >= self.elapsed_from:
+        if deadline.kind is Kind.DURATION:
             return drift_s, ""
         error = self.error(min(deadline.set_at, at), at)
         allowed_s = drift_s + error.ahead + (0.0 if deadline.kind is Kind.DATE else error.behind)
-        if deadline.kind is Kind.DURATION:
-            return allowed_s, NO_ELAPSED_TIME
         return allowed_s, WRONG_CLOCKS if max(error) > AGREE_S else ""
 
     def too_early(self, check: str, deadline: Deadline, at: float) -> bool:
@@ -180,7 +175,7 @@ class TrueTime:
         """Return whether something that had not happened before this time was overdue."""
         if at <= deadline.due + LATE_S:
             return self._tally.fails(check, broken=False)
-        if deadline.kind is Kind.DURATION and deadline.set_at >= self.elapsed_from:
+        if deadline.kind is Kind.DURATION:
             restarts = sum(deadline.set_at <= start <= at for start in self.starts)
             worked_s = self.working.seconds(deadline.set_at, at, FAILOVER_S) - restarts * RESTART_S
             overdue = worked_s > deadline.due - deadline.set_at + LATE_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -17,6 +17,7 @@ from corgi.client.messages import Message, Receipt
 from corgi.lab.sim.checks.true_time import Deadline, Kind
 from corgi.lab.sim.clients.machines import Machine, Program
 from corgi.lab.sim.clients.queue_context import QueueContext
+from corgi.lab.sim.clients.retrying import until_done
 
 TOPIC = "once"
 PUBLISHERS = 2
@@ -39,18 +40,22 @@ class OnceTopic:
 
     async def run(self, machine: Machine) -> None:
         mq, schedules = ConsumerApi(machine.shell), Schedules(machine.shell)
-        await _until_done(lambda: mq.topics.create(TOPIC, partitions=2, queues=True, keyless=True, exist_ok=True))
-        await _until_done(lambda: schedules.put("tick", TOPIC, b"", cron="* * * * * *"))
+        await until_done(lambda: mq.topics.create(TOPIC, partitions=2, queues=True, keyless=True, exist_ok=True))
+        await until_done(lambda: schedules.put("tick", TOPIC, b"", cron="* * * * * *"))
         others = [self._spawn(f"once publisher {number}", self._publish) for number in range(PUBLISHERS)]
         await self._receive(machine, mq)
         while any(other.alive for other in others):  # noqa: ASYNC110 - each machine has its own event loop
             await asyncio.sleep(RETRY_S)
-        await _until_done(lambda: schedules.delete("tick", TOPIC), also_done="unknown-schedule")
+        try:
+            await until_done(lambda: schedules.delete("tick", TOPIC))
+        except CorgiError as error:
+            if error.code != "unknown-schedule":  # an earlier attempt has deleted it
+                raise
 
         async def audit() -> None:
             self._verify([message async for message in mq.replay(TOPIC)])
 
-        await _until_done(audit)
+        await until_done(audit)
 
     async def _publish(self, machine: Machine) -> None:
         mq, number = ConsumerApi(machine.shell), 0
@@ -109,17 +114,3 @@ class OnceTopic:
             if self._context.time.too_early("dedup-twice", window, again_at):
                 self._context.violate("dedup-twice", f"{id_!r} is stored at {stored}, with the receipts {receipts}")
             self._count("publishes_deduplicated", len(receipts) - firsts)
-
-
-async def _until_done(call: Callable[[], Awaitable[T]], also_done: str = "") -> None:
-    while True:
-        try:
-            await call()
-        except CorgiError as error:
-            if error.code == also_done:
-                return
-            if not error.retryable and error.code not in ("outcome-unknown", "unsupported-version"):
-                raise
-            await asyncio.sleep(RETRY_S)
-        else:
-            return

@@ -20,7 +20,7 @@ from corgi.client.consume.timed import Leases, poll_leases
 from corgi.core.state.machine import Machine as StateMachine
 from corgi.lab.sim.checks.true_time import LATE_S, Deadline, Kind
 from corgi.lab.sim.clients.machines import Machine
-from corgi.lab.sim.clients.retrying import RETRY_S, attempt, until_done
+from corgi.lab.sim.clients.retrying import attempt, until_done
 from corgi.lab.sim.focus.scenario import Scenario
 from corgi.lab.sim.process import Process
 
@@ -107,8 +107,6 @@ class Durations(Scenario):
     async def _run(self, machine: Machine) -> None:
         mq = ConsumerApi(machine.shell)
         await until_done(partial(mq.topics.create, TOPIC, partitions=1, queues=True, exist_ok=True))
-        while self.time.elapsed_from > self.world.now:  # noqa: ASYNC110 - virtual time
-            await asyncio.sleep(RETRY_S)
         if self._is_lease:
             await until_done(partial(mq.publish, TOPIC, b"job", key="job"))  # a second copy waits for the first
         begin = partial(self._lease, Leases(machine.shell)) if self._is_lease else partial(self._open_window, mq)
