@@ -301,6 +301,7 @@ async def test_ending_a_task_warns_until_a_worker_reads_notices(virtual_cluster,
 async def test_warning_comes_from_the_leader_of_the_notices(virtual_cluster) -> None:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await ensure_task_queue(mq, QUEUE, partitions=1)
+        await asyncio.sleep(1)  # until every node knows both topics
         [warning] = await end_a_task(mq, "job")
         assert "no worker reads" in warning
 
