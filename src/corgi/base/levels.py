@@ -67,8 +67,6 @@ COPIED_USERS = Level(5)  # a standby copies users, and records where each came f
 MIRROR_STATUS = Level(5)  # a copy records open transactions, skipped offsets and its mirror's report
 EXACT_STARTS = Level(5)  # a log start may be moved into a gap of the offsets, where a committed offset may be
 DATED_BATCHES = Level(5)  # the index gives a batch without a timestamp the log time at which it was stored
-GROUP_LOADS = Level(5)  # leaders report the traffic and size of their Paxos groups
-PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
 STEERED_JOBS = Level(5)  # a cancelled job keeps its timed lease, and a postponed one waits without an attempt
 ADDED_GROUPS = Level(5)  # ordinary topics may use added Paxos groups, and a topic may list its partitions' groups
 

@@ -32,6 +32,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.state import dedup
+from corgi.core.state.data_records import request_entry
 from corgi.core.state.dedup import DedupEntry
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
@@ -71,7 +72,7 @@ class Cancellations(Service):
                 with withholding(consumers, offsets):
                     await self._endings.stop_workers(consumers, offsets)
                 return CancelJobReply(OK, "", *stage)
-            order = Order(Cause.CANCELLATION, message.by, Hold.ANY, answer=partial(self._records_of, part, message))
+            order = Order(Cause.CANCELLATION, message.by, Hold.ANY, answer=partial(_records_of, message))
             ended = await self._endings.end(consumers, set(offsets), order)
             if not (ended.held or ended.waiting):
                 raise job_over(message.offset)
@@ -97,6 +98,10 @@ class Cancellations(Service):
 def job_over(offset: int) -> CorgiError:
     """Return the error for a job that cannot be steered."""
     return CorgiError("job-over", f"the job at offset {offset} is already settled, or is not stored")
+
+
+def _records_of(message: CancelJob, stage: Stage) -> list[tuple[int, bytes]]:
+    return [request_entry(_entry_of(message, stage))]
 
 
 def _entry_of(message: CancelJob, stage: Stage) -> DedupEntry:
