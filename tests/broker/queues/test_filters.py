@@ -382,6 +382,8 @@ async def test_reset_before_the_first_consumer_applies_to_either_sort(mq, subscr
     await mq.groups.set_filter("mail", "orders", PAID)
     await publish(mq, ["paid", "placed", "paid", "paid"])
     await asyncio.sleep(ROUND_S)
+    if not subscribes:
+        await mq.groups.create("mail", "orders")
     await mq.groups.reset("mail", "orders", 1)
     if subscribes:
         async with asyncio.timeout(10), mq.subscribe("orders", group="mail") as messages:

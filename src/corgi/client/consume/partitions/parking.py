@@ -1,4 +1,4 @@
-"""Dropping the followers of a unit's failing keys from a consumer's memory. ``core/parked_keys`` has the steps."""
+"""Dropping the followers of failing keys from a consumer's memory. ``client/core/parked_keys`` has the steps."""
 
 from __future__ import annotations
 
