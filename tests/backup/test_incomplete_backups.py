@@ -21,7 +21,6 @@ from corgi.server.backup.layout import GroupBackup, Manifest, Stored
 from corgi.server.backup.memory_groups import encode_state
 from corgi.server.backup.source import Cut
 from corgi.server.backup.stores import FolderStore
-from corgi.wire.backup_messages import CutPart
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
 
@@ -190,22 +189,6 @@ def test_backup_of_a_cluster_that_misses_an_object(tmp_path, monkeypatch):
         with pytest.raises(CorgiError) as raised:
             call(restored, replay)
         assert raised.value.code == "record-lost"
-
-
-async def test_empty_object_from_a_node_of_release_050_is_not_a_declared_loss(tmp_path, monkeypatch):
-    class OldCut:
-        async def values(self, _part, _slots):
-            return [memoryview(b"")]
-
-    monkeypatch.setattr(upload, "OUTAGE_S", 0.0)
-    backup = upload.Upload(None, FolderStore(str(tmp_path)))
-    part = CutPart(group=0, slot=9, node=1)
-    corrupt = upload._Plan(part, 5, None, [5])
-    await backup._copy_values(OldCut(), corrupt)
-    assert corrupt.lost == [5]
-    with pytest.raises(CorgiError) as raised:
-        await backup._copy_values(OldCut(), upload._Plan(part, 5, None, [FIRST_OBJECT]))
-    assert raised.value.code == "backup-incomplete"
 
 
 def test_prune_does_not_advise_removing_the_backup_of_a_newer_release(tmp_path):

@@ -3,8 +3,7 @@
 import msgspec
 import pytest
 
-from corgi.base import levels, mirrors
-from corgi.base.levels import STANDBY_OWN_GROUPS
+from corgi.base import mirrors
 from corgi.broker.service.standby import is_primary_group
 from corgi.core.state.mirror_state import JobCopy, MirrorState
 from corgi.mirror.plan import Selection, pattern
@@ -20,12 +19,12 @@ def standby(groups: str) -> dict[str, str]:
 def test_nodes_agree_with_the_mirror(include: list[str], exclude: list[str], group: str) -> None:
     groups = pattern(include, exclude)
     config = standby(groups) | mirrors.group_labels((), ())
-    assert is_primary_group(group, config, STANDBY_OWN_GROUPS) == Selection(groups=groups).has_group(group)
+    assert is_primary_group(group, config) == Selection(groups=groups).has_group(group)
 
 
 def test_unselected_group_waits_unless_a_mirror_has_listed_the_primarys_groups() -> None:
-    assert is_primary_group("mail", standby("billing"), STANDBY_OWN_GROUPS)
-    assert not is_primary_group("mail", standby("billing"), STANDBY_OWN_GROUPS, own=["mail"])
+    assert is_primary_group("mail", standby("billing"))
+    assert not is_primary_group("mail", standby("billing"), own=["mail"])
 
 
 @pytest.mark.parametrize(
@@ -37,19 +36,19 @@ def test_unselected_group_waits_unless_a_mirror_has_listed_the_primarys_groups()
     ],
 )
 def test_unselected_group_runs_in_a_recognisable_copy_of_release_060(config: dict[str, str]) -> None:
-    assert not is_primary_group("mail", config, STANDBY_OWN_GROUPS)
+    assert not is_primary_group("mail", config)
 
 
 @pytest.mark.parametrize(("groups", "group"), [("(?=b)billing", "other"), ("a{,3}", "aa"), ("caf.", "café")])
 def test_group_is_the_primarys_in_case_of_doubt(groups: str, group: str) -> None:
-    assert is_primary_group(group, standby(groups) | mirrors.group_labels((), ()), STANDBY_OWN_GROUPS)
+    assert is_primary_group(group, standby(groups) | mirrors.group_labels((), ()))
 
 
 def test_own_progress_in_any_partition_opens_a_selected_group() -> None:
-    assert not is_primary_group("analytics", standby(".*"), STANDBY_OWN_GROUPS, own=["analytics"])
+    assert not is_primary_group("analytics", standby(".*"), own=["analytics"])
     labelled = standby(".*") | mirrors.group_labels(["analytics"], ())
-    assert not is_primary_group("analytics", labelled, STANDBY_OWN_GROUPS)
-    assert is_primary_group("billing", labelled, STANDBY_OWN_GROUPS)
+    assert not is_primary_group("analytics", labelled)
+    assert is_primary_group("billing", labelled)
 
 
 def test_snapshot_has_own_groups_only_if_there_are_any() -> None:
@@ -62,10 +61,5 @@ def test_snapshot_has_own_groups_only_if_there_are_any() -> None:
 def test_primary_with_too_many_groups_to_list_keeps_all_but_the_excluded() -> None:
     config = standby(pattern(["billing"], ["analytics"]))
     config |= mirrors.group_labels((), [f"group-{number}" for number in range(1000)])
-    assert is_primary_group("group-999", config, STANDBY_OWN_GROUPS)
-    assert not is_primary_group("analytics", config, STANDBY_OWN_GROUPS)
-
-
-def test_every_group_is_the_primarys_while_older_replicas_refuse_its_settlements() -> None:
-    assert is_primary_group("analytics", standby("billing"), levels.STANDBY_JOBS)
-    assert not is_primary_group("billing", standby("billing"), levels.MIRRORS)
+    assert is_primary_group("group-999", config)
+    assert not is_primary_group("analytics", config)

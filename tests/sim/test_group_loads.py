@@ -6,11 +6,9 @@ import pytest
 from move_scene import Moves
 from storage_scene import BUSY, KIB, WALL_MS
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.records import encode_batch
 from corgi.broker.membership import loads
-from corgi.broker.membership.loads import NO_LOAD, GroupLoads
 from corgi.core.paxos.node_messages import GroupLoad
 
 pytestmark = pytest.mark.long
@@ -66,14 +64,6 @@ def test_peak_is_forgotten_after_two_windows(monkeypatch: pytest.MonkeyPatch) ->
     assert figures(scene).peak_traffic
     scene.run(12.0)
     assert not figures(scene).peak_traffic
-
-
-def test_nothing_is_reported_below_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "GROUP_LOADS", levels.NEWEST + 1)
-    monkeypatch.setattr(GroupLoads, "_on_report", None)
-    scene = Moves(3, **SMALL)
-    write_for(scene, 1.5)
-    assert figures(scene) == NO_LOAD
 
 
 def test_configured_cluster_separates_two_busy_leaders_once() -> None:

@@ -9,7 +9,7 @@ from move_scene import MEMORY, Moves
 from msgspec.structs import replace
 from storage_scene import BUSY
 
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.broker.membership.moves import ReplicaMover
@@ -18,23 +18,10 @@ from corgi.core.state.nodes import GroupPlacement, placement_change
 
 pytestmark = pytest.mark.long
 
-BOTH_LEVELS = pytest.mark.parametrize("promises", [False, True])
-
 
 @pytest.fixture(autouse=True)
 def nobody_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReplicaMover, "_decide", lambda *_: None)
-
-
-@pytest.fixture
-def promises() -> bool:
-    return True
-
-
-@pytest.fixture(autouse=True)
-def level(promises: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not promises:
-        monkeypatch.setattr(levels, "PROMISED_COPIES", levels.NEWEST + 1)
 
 
 def not_yet(*_: object) -> None:
@@ -70,9 +57,8 @@ class Growing(Moves):
         return set(self.node(1).groups[self.group].replica.replicas)
 
 
-@BOTH_LEVELS
 @pytest.mark.parametrize("lag_s", [0.5, 1.0, 2.5])
-def test_late_announcement_leaves_the_group_writable(lag_s: float, promises: bool) -> None:
+def test_late_announcement_leaves_the_group_writable(lag_s: float) -> None:
     scene = Growing()
     scene.cluster.network.lag(1, 2, lag_s)
     scene.plan(1)
@@ -84,8 +70,7 @@ def test_late_announcement_leaves_the_group_writable(lag_s: float, promises: boo
     assert scene.try_write(1) == errors.OK
 
 
-@BOTH_LEVELS
-def test_plan_that_changes_during_the_proposal_leaves_the_group_writable(promises: bool) -> None:
+def test_plan_that_changes_during_the_proposal_leaves_the_group_writable() -> None:
     scene = Growing()
     replica, disk = scene.node(1).groups[BUSY].replica, scene.cluster.computers[1].disk
     propose = replica.change_set
@@ -147,11 +132,3 @@ def test_restarted_learner_of_a_memory_group_starts_over() -> None:
     del scene.node(1).groups[MEMORY].replica.change_set
     scene.until(lambda: scene.voters() == {1, 2})
     scene.submit(1, MEMORY, CommandKind.BARRIER, b"")
-
-
-@pytest.mark.parametrize("promises", [False])
-def test_older_level_records_no_promise(promises: bool) -> None:
-    scene = Growing()
-    scene.allow_change()
-    scene.until(lambda: scene.voters() == {1, 2})
-    assert not scene.node(2).membership.promised_copies.records()

@@ -115,7 +115,7 @@ def test_clock_step_expires_nothing(world: IdleWorld) -> None:
 
 
 def test_groups_with_jobs_letters_or_settings_are_never_idle(world: IdleWorld) -> None:
-    jobs = world.create_topic("jobs", config={"queues": "true"})
+    jobs = world.create_topic("jobs", config={"queues": "true", "cleanup": "settled", "cleanup_groups": "workers"})
     for group, topic in (("workers", jobs), ("g.replay", "t.dead.g"), ("retries", "t.retry.retries")):
         assert world.kafka_commit(group, topic=world.create_topic(topic) if isinstance(topic, str) else None) == ""
     assert not world.at_coordinator(g.ResetGroup("workers", ((jobs, 0, Offset(0)),))).error

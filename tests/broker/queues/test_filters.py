@@ -8,7 +8,6 @@ from collections.abc import Iterable
 import pytest
 
 import corgi
-from corgi.base import levels
 from corgi.base.filters import FILTER_LABEL, FILTERS_MAX
 from corgi.broker.queues.filtering import examiner
 from corgi.broker.queues.filtering.matching import Matcher
@@ -304,13 +303,6 @@ async def test_nodes_refuse_malformed_filters_and_too_many(mq):
     with pytest.raises(corgi.CorgiError, match=f"at most {FILTERS_MAX} consumer groups"):
         await mq.groups.set_filter("mail", "orders", PAID)
     assert await mq.groups.get_filter("mail", "orders") is None
-
-
-async def test_filters_need_their_feature_level(mq, monkeypatch):
-    monkeypatch.setattr(levels, "FILTERS", levels.NEWEST + 1)
-    with pytest.raises(corgi.CorgiError) as refused:
-        await mq.groups.set_filter("mail", "orders", PAID)
-    assert refused.value.code == "unsupported-version"
 
 
 async def test_a_purge_gives_no_notice_for_what_the_filter_has_yet_to_leave_out(mq, monkeypatch):

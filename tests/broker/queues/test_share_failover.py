@@ -161,18 +161,6 @@ def test_a_lock_that_was_taken_over_expires() -> None:
     assert (two.ask(), two.has) == ("", {0: 2, 2: 2})
 
 
-def test_below_level_4_a_lock_has_no_holder_and_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "FENCED_WRITES", levels.NEWEST + 1)
-    world = ShareCluster(queues="true")
-    world.publish(b"a")
-    one = Member(world, "one")
-    assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1})
-    old = world.hand_over()
-    assert one.ask({0: ACCEPT}, fetch=False, at=old) == "not-leader"
-    again = returning(world)
-    assert (again.ask(), again.has) == ("", {})
-
-
 def test_retention_waits_for_locks_and_delivers_nothing_that_it_will_delete() -> None:
     world, one, two = holding(retention_ms="1000")
     world.run(2.5, 0.05)

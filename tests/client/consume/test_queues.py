@@ -350,14 +350,6 @@ async def test_a_group_that_works_on_queues_is_described(mq: corgi.Corgi, name: 
         assert unit.member
 
 
-async def test_limit_and_its_former_name_both_work(mq: corgi.Corgi, name: str) -> None:
-    await inbox(mq, name)
-    for option in ("limit", "most"):
-        found = await mq.queues.list(name, group="app", **{option: 2})
-        assert (found.total, len(found.longest), found.exact) == (3, 2, True)
-        assert len(await mq.queues.peek(name, "user-0", group="app", **{option: 3})) == 3
-
-
 @pytest.mark.parametrize("call", ["peek", "describe", "list", "page"])
 async def test_a_queue_does_not_appear_empty_when_its_head_is_deleted_during_the_lookup(
     mq: corgi.Corgi, name: str, call: str, monkeypatch: pytest.MonkeyPatch

@@ -92,4 +92,4 @@ def test_no_other_module_places_keys_by_murmur2() -> None:
     hashing = {name for name, text in texts.items() if re.search(r"\bmurmur2\(", text)}
     assert hashing == {"base/murmur2.py", "base/partitioners.py", "contrib/stored_outbox/rows.py"}
     assuming = re.compile(r'(partition_of|KeyedPartitions)\(.*(DEFAULT|"murmur2")')
-    assert {name.partition("/")[0] for name, text in texts.items() if assuming.search(text)} <= {"sim", "chaos"}
+    assert {name.partition("/")[0] for name, text in texts.items() if assuming.search(text)} <= {"lab"}

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import msgspec
 
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, TopicId
+from corgi.base.queue_controls import NO_CONTROLS
 from corgi.broker.consumers.protocol import topics_wanted_by_any
 from corgi.broker.consumers.records import (
     StoredClassic,
@@ -202,7 +203,8 @@ def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:
         done_to = Offset(max(settled.floor, log.start))
         left = machine.visible_set(name, log).count_open(log.start, log.end)
         workers, epoch = _workers(machine, key, settled), machine.epoch
-        yield SettledIn(*key, done_to, left, log.start, log.end, workers, epoch, settled.unstarted, settled.partitions)
+        unstarted = settled.unstarted and settled.controls == NO_CONTROLS
+        yield SettledIn(*key, done_to, left, log.start, log.end, workers, epoch, unstarted, settled.partitions)
 
 
 def _workers(machine: Machine, key: SettledKey, settled: Settled) -> tuple[str, ...]:

@@ -102,9 +102,9 @@ class FeatureLevels:
 
     def advance(self, now: float) -> None:
         """Take the next step, about once a second, or with every heartbeat while a group does not serve."""
-        if now < self._check_at and not self._has_gated_group():
+        if now < self._check_at and not self._submitter.gate.waiting:
             return
-        self._check_at = now if self.noted < levels.SERVED else now + CHECK_S
+        self._check_at = now if self.noted < levels.SERVED or self._has_gated_group() else now + CHECK_S
         if (self._wanted, self._wanted_gone) != (self.noted, self.gone):
             self._record_level()
         elif self.noted < levels.NEWEST:

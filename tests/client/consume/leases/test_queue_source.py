@@ -487,16 +487,6 @@ def test_ending_during_an_attach_sends_stop_work() -> None:
     assert message == StopWork((1,), spent=())
 
 
-def test_a_node_that_refuses_a_credit_of_zero_is_asked_for_one() -> None:
-    """Release 0.2.0 rejects a credit of zero."""
-    core = Core()
-    core.work.spec = core.work.spec._replace(room=0)
-    core.go(0.0)
-    core.asked[0][1](SimpleNamespace(node=NodeId(1)), CorgiError("invalid-argument"), memoryview(b""))
-    core.go(0.5)
-    assert [request.room for request, _ in core.asked] == [0, 1]
-
-
 def test_a_stop_is_complete_only_when_a_pending_attach_has_been_undone() -> None:
     core, stopped = Core(), []
     core.go(0.0)
