@@ -120,7 +120,9 @@ def test_missing_member_is_awaited_until_it_is_named_as_gone(old_cluster):
             with pytest.raises(corgi.CorgiError, match="corgi cluster level --raise --gone") as refused:
                 await mq.topics.create("orders")
             assert refused.value.retryable
-            assert (await mq.health())["feature_level"]["awaited"] == [3]
+            report = await mq.health()
+            assert report["feature_level"]["awaited"] == [3]
+            assert levels.not_served().message in report["problems"]
             await mq.raise_level(gone=[3])
         await serves(cluster)
         cluster.nodes.start(3)  # it returns after all
