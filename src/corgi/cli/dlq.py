@@ -33,9 +33,20 @@ corgi dlq show orders billing 0-17
 corgi dlq retry inbox push --id 0-17""",
     help_format="plaintext",
 )
-IdsOption = Annotated[list[str] | None, Parameter(name="--id", negative=())]
 KINDS_MAX = 1_000  # further kinds of errors are counted together
 KEY_CHARACTERS, TEXT_CHARACTERS = 30, 60  # in a table
+TopicArgument = Annotated[str, Parameter(help="The topic that was consumed.")]
+GroupArgument = Annotated[str, Parameter(help="The consumer group that failed to handle the messages.")]
+IdsOption = Annotated[
+    list[str] | None,
+    Parameter(
+        name="--id",
+        negative=(),
+        help="Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.",
+    ),
+]
+KindOption = Annotated[str | None, Parameter(help="Only the letters with this kind of error, from corgi dlq errors.")]
+ErrorOption = Annotated[str | None, Parameter(help="Only the letters whose error contains this text.")]
 
 
 @dataclass(slots=True)
@@ -85,7 +96,9 @@ class _Filter:
 
 
 @app.command(help_epilogue="")
-def errors(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def errors(
+    topic: TopicArgument, group: GroupArgument, /, *, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
     """Count the unresolved dead letters by kind of error, most frequent first.
 
     Errors of one kind differ only in values such as IDs and amounts.
@@ -94,13 +107,6 @@ def errors(topic: str, group: str, /, *, cluster: ClusterOption = None, output: 
 
     JSON: [{"kind", "pattern", "count", "oldest_ms", "newest_ms", "newest_id"}],
     where the times are those at which the messages were published.
-
-    Parameters
-    ----------
-    topic
-        The topic that was consumed.
-    group
-        The consumer group that failed to handle the messages.
     """
 
     async def work() -> list[_Kind]:
@@ -126,8 +132,8 @@ def errors(topic: str, group: str, /, *, cluster: ClusterOption = None, output: 
 
 @app.command(help_epilogue="")
 def show(
-    topic: str,
-    group: str,
+    topic: TopicArgument,
+    group: GroupArgument,
     id_: Annotated[str, Parameter(name="ID")],
     /,
     *,
@@ -142,10 +148,6 @@ def show(
 
     Parameters
     ----------
-    topic
-        The topic that was consumed.
-    group
-        The consumer group that failed to handle the messages.
     id_
         The letter's ID, from corgi dlq list or corgi dlq errors, or that of its submitted job.
     """
@@ -182,13 +184,13 @@ def show(
 
 @app.command(name="list", help_epilogue="")
 def list_(
-    topic: str,
-    group: str,
+    topic: TopicArgument,
+    group: GroupArgument,
     /,
     *,
     ids: IdsOption = None,
-    kind: str | None = None,
-    error: str | None = None,
+    kind: KindOption = None,
+    error: ErrorOption = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -199,19 +201,6 @@ def list_(
     JSON: [{"partition", "offset", "attempts", "error", "from_topic",
     "from_partition", "from_offset", "message"}], where "message" has the format
     of corgi sub -o json.
-
-    Parameters
-    ----------
-    topic
-        The topic that was consumed.
-    group
-        The consumer group that failed to handle the messages.
-    ids
-        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
-    kind
-        Only the letters with this kind of error, from corgi dlq errors.
-    error
-        Only the letters whose error contains this text.
     """
     chosen = _Filter(ids, kind, error)
 
@@ -235,13 +224,13 @@ def list_(
 
 @app.command(help_epilogue="")
 def replay(
-    topic: str,
-    group: str,
+    topic: TopicArgument,
+    group: GroupArgument,
     /,
     *,
     ids: IdsOption = None,
-    kind: str | None = None,
-    error: str | None = None,
+    kind: KindOption = None,
+    error: ErrorOption = None,
     unverified: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -258,16 +247,6 @@ def replay(
 
     Parameters
     ----------
-    topic
-        The topic that was consumed.
-    group
-        The consumer group that failed to handle the messages.
-    ids
-        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
-    kind
-        Only the letters with this kind of error, from corgi dlq errors.
-    error
-        Only the letters whose error contains this text.
     unverified
         Also publish the letters of consumers that may not publish to the topic,
         when no stored original confirms their content.
@@ -288,13 +267,13 @@ def replay(
 
 @app.command(help_epilogue="")
 def retry(
-    topic: str,
-    group: str,
+    topic: TopicArgument,
+    group: GroupArgument,
     /,
     *,
     ids: IdsOption = None,
-    kind: str | None = None,
-    error: str | None = None,
+    kind: KindOption = None,
+    error: ErrorOption = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -306,19 +285,6 @@ def retry(
     Example: corgi dlq retry inbox push --error ConnectionError
 
     JSON: {"retried"}
-
-    Parameters
-    ----------
-    topic
-        The topic that was consumed.
-    group
-        The consumer group that failed to handle the messages.
-    ids
-        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
-    kind
-        Only the letters with this kind of error, from corgi dlq errors.
-    error
-        Only the letters whose error contains this text.
     """
     chosen = _Filter(ids, kind, error)
     retried, remaining = _resolve(cluster, topic, group, chosen, lambda letters: letters.retry(chosen.select))
@@ -334,13 +300,13 @@ def retry(
 
 @app.command(help_epilogue="")
 def drop(
-    topic: str,
-    group: str,
+    topic: TopicArgument,
+    group: GroupArgument,
     /,
     *,
     ids: IdsOption = None,
-    kind: str | None = None,
-    error: str | None = None,
+    kind: KindOption = None,
+    error: ErrorOption = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -352,19 +318,6 @@ def drop(
     Example: corgi dlq drop orders billing
 
     JSON: {"dropped"}
-
-    Parameters
-    ----------
-    topic
-        The topic that was consumed.
-    group
-        The consumer group that failed to handle the messages.
-    ids
-        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
-    kind
-        Only the letters with this kind of error, from corgi dlq errors.
-    error
-        Only the letters whose error contains this text.
     """
     chosen = _Filter(ids, kind, error)
     dropped, _ = _resolve(cluster, topic, group, chosen, lambda letters: letters.drop(chosen.select))

@@ -15,7 +15,7 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
-from corgi.cli.queue_controls import GroupOption, call_with_pauses
+from corgi.cli.queue_controls import ConsumerGroupOption, GroupOption, QueueTopicArgument, call_with_pauses
 from corgi.cli.terminal import one_line, plural, printable, say
 
 if TYPE_CHECKING:
@@ -49,10 +49,10 @@ for _command in (job_results.submit, job_results.status, job_results.result, job
 
 @app.command(name="list", help_epilogue="")
 def list_(
-    topic: str,
+    topic: QueueTopicArgument,
     /,
     *,
-    group: GroupOption,
+    group: ConsumerGroupOption,
     state: Literal["ready", "running", "retrying", "delayed"] = "running",
     task_id: str | None = None,
     task_name: str | None = None,
@@ -72,10 +72,6 @@ def list_(
 
     Parameters
     ----------
-    topic
-        A topic that was created with --queues.
-    group
-        The consumer group.
     state
         Which jobs to list.
     task_id

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from corgi.client.results.snapshots import JobSnapshot
 
 CHILDREN_SHOWN = 20  # of each call, in a table
+WaitOption = Annotated[
+    str | None, Parameter(help="How long to wait for the job to end, such as 30s. Its progress goes to stderr.")
+]
 
 
 def submit(
@@ -42,7 +45,7 @@ def submit(
     expires: str | None = None,
     dedup_id: str | None = None,
     unique: str | None = None,
-    wait: str | None = None,
+    wait: WaitOption = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -77,8 +80,6 @@ def submit(
         If a recent job has this ID, use that job instead of submitting another.
     unique
         If an unfinished job has this name and the same key, use that job instead.
-    wait
-        How long to wait for the job to end, such as 30s. Its progress goes to stderr.
     """
     from corgi.cli.pub import parse_header
 
@@ -107,7 +108,7 @@ def submit(
 
 
 def status(
-    job: str, /, *, wait: str | None = None, cluster: ClusterOption = None, output: OutputOption = "table"
+    job: str, /, *, wait: WaitOption = None, cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:
     """Show the state, progress, steps and result of a submitted job or batch.
 
@@ -125,8 +126,6 @@ def status(
     ----------
     job
         The ID that corgi job submit has printed.
-    wait
-        How long to wait for the job to end, such as 30s. Its progress goes to stderr.
     """
     snapshot = _look_up(job, wait, cluster)
     if output == "json":
@@ -142,7 +141,7 @@ def status(
 
 
 def result(
-    job: str, /, *, wait: str | None = None, cluster: ClusterOption = None, output: OutputOption = "table"
+    job: str, /, *, wait: WaitOption = None, cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:
     """Print the result of a submitted job: exactly to a file or pipe, and escaped to a terminal.
 
@@ -157,8 +156,6 @@ def result(
     ----------
     job
         The ID that corgi job submit has printed.
-    wait
-        How long to wait for the job to end, such as 30s. Its progress goes to stderr.
     """
     return _print_result(_look_up(job, wait, cluster), output)
 

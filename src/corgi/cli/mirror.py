@@ -47,6 +47,7 @@ corgi mirror status
 corgi mirror promote""",
     help_format="plaintext",
 )
+ExcludeOption = Annotated[Texts, Parameter(help="A regular expression for topics to leave out. It can be repeated.")]
 
 
 @Parameter(name="*")
@@ -140,7 +141,7 @@ def run_(
     *,
     from_: Annotated[str, Parameter(name="--from")],
     topics: Texts = None,
-    exclude: Texts = None,
+    exclude: ExcludeOption = None,
     groups: Texts = None,
     exclude_groups: Texts = None,
     set_: Annotated[Texts, Parameter(name="--set")] = None,
@@ -166,8 +167,6 @@ def run_(
         Kafka's bootstrap servers, or the corgi:// or corgis:// URL of a Corgi cluster.
     topics
         A regular expression for whole topic names. A queue includes its parts. Repeatable. Default: all topics.
-    exclude
-        A regular expression for topics to leave out. It can be repeated.
     groups
         A regular expression for the consumer groups whose offsets and jobs are copied. Default: all.
     exclude_groups
@@ -268,7 +267,7 @@ def status(*, lenient: Switch = False, cluster: ClusterOption = None, output: Ou
 def promote(
     *,
     topics: Texts = None,
-    exclude: Texts = None,
+    exclude: ExcludeOption = None,
     force: Switch = False,
     keep_progress: Texts = None,
     freeze: Switch = False,
@@ -291,8 +290,6 @@ def promote(
     ----------
     topics
         A regular expression for whole topic names. A queue includes its parts. Repeatable. Default: all copies.
-    exclude
-        A regular expression for topics to leave out. It can be repeated.
     force
         Promote even if the source is gone or the copy is incomplete, and report what is known to be missing.
     keep_progress
@@ -363,7 +360,7 @@ def promote(
 def compare(
     *,
     topics: Texts = None,
-    exclude: Texts = None,
+    exclude: ExcludeOption = None,
     check: Literal["copied", "frozen"] = "copied",
     from_: Annotated[str | None, Parameter(name="--from")] = None,
     source: SourceOptions | None = None,
@@ -381,8 +378,6 @@ def compare(
     ----------
     topics
         A regular expression for whole topic names. It can be repeated. Default: all promoted topics.
-    exclude
-        A regular expression for topics to leave out. It can be repeated.
     check
         What the exit code 0 confirms: that all messages are copied, or that the source is frozen and cannot grow.
     from_
@@ -416,7 +411,7 @@ def compare(
 def unfreeze(
     *,
     topics: Texts = None,
-    exclude: Texts = None,
+    exclude: ExcludeOption = None,
     standby: str | None = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -433,8 +428,6 @@ def unfreeze(
     ----------
     topics
         A regular expression for whole topic names. It can be repeated. Default: all frozen topics.
-    exclude
-        A regular expression for topics to leave out. It can be repeated.
     standby
         The cluster that was to be promoted, written like --cluster. Open nothing unless its copies still follow.
     """

@@ -39,6 +39,7 @@ corgi node invite
 corgi node drain 2 && corgi node remove 2""",
     help_format="plaintext",
 )
+NodeArgument = Annotated[int, Parameter(help="The node id, as shown by corgi node list.")]
 
 
 @app.command(name="list", help_epilogue="")
@@ -63,7 +64,7 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
 
 @app.command(name="safe-to-stop", help_epilogue="")
 def safe_to_stop(
-    node: int, /, *more: int, wait: str = "", cluster: ClusterOption = None, output: OutputOption = "table"
+    node: NodeArgument, /, *more: int, wait: str = "", cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:
     """Check whether nodes can be stopped without making data unavailable.
 
@@ -77,8 +78,6 @@ def safe_to_stop(
 
     Parameters
     ----------
-    node
-        The node id, as shown by corgi node list.
     more
         Further nodes that would be stopped at the same time.
     wait
@@ -298,7 +297,7 @@ def _print_token(token: str, output: str) -> int:
 
 @app.command(help_epilogue="")
 def drain(
-    node: int,
+    node: NodeArgument,
     /,
     *,
     cancel: Annotated[bool, Parameter(negative=())] = False,
@@ -317,8 +316,6 @@ def drain(
 
     Parameters
     ----------
-    node
-        The node id, as shown by corgi node list.
     cancel
         Cancel a drain, so that the node receives replicas again.
     force
@@ -360,7 +357,7 @@ def drain(
 
 @app.command(help_epilogue="")
 def remove(
-    node: int,
+    node: NodeArgument,
     /,
     *,
     force: Annotated[bool, Parameter(negative=())] = False,
@@ -375,8 +372,6 @@ def remove(
 
     Parameters
     ----------
-    node
-        The node id, as shown by corgi node list.
     force
         Remove the node even if its spool holds messages.
     """

@@ -15,7 +15,7 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table, report_done, table_in_place
-from corgi.cli.queue_controls import GroupOption, call_with_pauses
+from corgi.cli.queue_controls import GroupOption, QueueTopicArgument, TopicArgument, call_with_pauses
 from corgi.cli.terminal import plural, printable, say
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ corgi queue peek inbox user-17 --group app""",
 )
 NAME_CHARACTERS = 60
 COLUMNS = ("queue", ">partition", ">length", "state")
+BacklogGroupOption = Annotated[GroupOption, Parameter(help="The consumer group whose backlog is shown.")]
 
 for _command in (queue_controls.stats, queue_controls.pause, queue_controls.resume, queue_controls.configure):
     app.command(_command, help_epilogue="")
@@ -45,10 +46,10 @@ for _command in (queue_controls.stats, queue_controls.pause, queue_controls.resu
 
 @app.command(name="list", help_epilogue="")
 def list_(
-    topic: str,
+    topic: QueueTopicArgument,
     /,
     *,
-    group: GroupOption,
+    group: BacklogGroupOption,
     limit: int = 20,
     exact: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
@@ -63,10 +64,6 @@ def list_(
 
     Parameters
     ----------
-    topic
-        A topic that was created with --queues.
-    group
-        The consumer group whose backlog is shown.
     limit
         How many to show, 1,000 at most.
     exact
@@ -89,7 +86,7 @@ def list_(
 
 @app.command(help_epilogue="")
 def top(
-    topic: str,
+    topic: QueueTopicArgument,
     /,
     *,
     limit: int = 20,
@@ -112,8 +109,6 @@ def top(
 
     Parameters
     ----------
-    topic
-        A topic that was created with --queues.
     limit
         How many to show, 100 at most.
     every
@@ -156,7 +151,13 @@ def top(
 
 @app.command(help_epilogue="")
 def show(
-    topic: str, key: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table"
+    topic: TopicArgument,
+    key: str,
+    /,
+    *,
+    group: BacklogGroupOption,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
     """Show one queue: its length, its oldest message, and its worker.
 
@@ -166,12 +167,8 @@ def show(
 
     Parameters
     ----------
-    topic
-        The topic.
     key
         The key of the queue's messages.
-    group
-        The consumer group whose backlog is shown.
     """
     found, is_paused = call_with_pauses(cluster, topic, group, lambda mq: mq.queues.describe(topic, key, group=group))
     if output == "json":
@@ -183,11 +180,11 @@ def show(
 
 @app.command(help_epilogue="")
 def peek(
-    topic: str,
+    topic: TopicArgument,
     key: str,
     /,
     *,
-    group: GroupOption,
+    group: BacklogGroupOption,
     limit: int = 10,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -200,12 +197,8 @@ def peek(
 
     Parameters
     ----------
-    topic
-        The topic.
     key
         The key of the queue's messages.
-    group
-        The consumer group whose backlog is shown.
     limit
         How many to show, 1,000 at most.
     """
@@ -229,7 +222,7 @@ def peek(
 
 @app.command(help_epilogue="")
 def purge(
-    topic: str,
+    topic: TopicArgument,
     key: str | None = None,
     /,
     *,
@@ -247,8 +240,6 @@ def purge(
 
     Parameters
     ----------
-    topic
-        The topic.
     key
         The key of the queue's messages.
     group

@@ -23,9 +23,14 @@ T = TypeVar("T")
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 COUNTS = ("ready", "running", "failing", "postponed", "delayed", "dead")
 LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
+TopicArgument = Annotated[str, Parameter(help="The topic.")]
+QueueTopicArgument = Annotated[str, Parameter(help="A topic that was created with --queues.")]
+ConsumerGroupOption = Annotated[GroupOption, Parameter(help="The consumer group.")]
 
 
-def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def stats(
+    topic: QueueTopicArgument, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
     """Count a consumer group's messages in the whole topic.
 
     JSON: {"ready", "running", "failing", "postponed", "delayed", "dead",
@@ -33,8 +38,6 @@ def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, o
 
     Parameters
     ----------
-    topic
-        A topic that was created with --queues.
     group
         The consumer group. It need not exist yet.
     """
@@ -60,11 +63,11 @@ def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, o
 
 
 def pause(
-    topic: str,
+    topic: TopicArgument,
     key: str | None = None,
     /,
     *,
-    group: GroupOption,
+    group: ConsumerGroupOption,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -74,22 +77,18 @@ def pause(
 
     Parameters
     ----------
-    topic
-        The topic.
     key
         Pause only this queue.
-    group
-        The consumer group.
     """
     return _set_paused(topic, key, group, cluster, output, paused=True)
 
 
 def resume(
-    topic: str,
+    topic: TopicArgument,
     key: str | None = None,
     /,
     *,
-    group: GroupOption,
+    group: ConsumerGroupOption,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -99,21 +98,17 @@ def resume(
 
     Parameters
     ----------
-    topic
-        The topic.
     key
         Resume only this queue.
-    group
-        The consumer group.
     """
     return _set_paused(topic, key, group, cluster, output, paused=False)
 
 
 def configure(
-    topic: str,
+    topic: TopicArgument,
     /,
     *,
-    group: GroupOption,
+    group: ConsumerGroupOption,
     key_concurrency: str | None = None,
     key_rate: str | None = None,
     concurrency: str | None = None,
@@ -130,10 +125,6 @@ def configure(
 
     Parameters
     ----------
-    topic
-        The topic.
-    group
-        The consumer group.
     key_concurrency
         How many messages of one key may run at once. More than 1 gives up their order.
     key_rate

@@ -35,6 +35,7 @@ CleanupGroups = Annotated[
     tuple[str, ...],
     Parameter(negative=(), help="With --cleanup settled: a consumer group to wait for. Repeatable."),
 ]
+TopicArgument = Annotated[str, Parameter(help="The topic.")]
 
 
 @app.command(help_epilogue="")
@@ -171,7 +172,7 @@ def list_(
 
 
 @app.command(help_epilogue="")
-def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def describe(name: TopicArgument, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Show a topic's size, and the leader, replicas and offsets of each partition.
 
     Example: corgi topic describe flights
@@ -181,11 +182,6 @@ def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOptio
     the newest message of each key remains, and "dirty_ratio", the fraction of
     bytes after that offset. The sizes are as in corgi topic list. "parts" has
     {"name", "role"} and the sizes of its results, dead letters and so on.
-
-    Parameters
-    ----------
-    name
-        The topic.
     """
     topic, parts, sizes = call(cluster, lambda mq: _describe(mq, name))
     if output == "json":
@@ -207,7 +203,7 @@ def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOptio
 
 @app.command(help_epilogue="")
 def alter(
-    name: str,
+    name: TopicArgument,
     /,
     *,
     partitions: int = 0,
@@ -231,8 +227,6 @@ def alter(
 
     Parameters
     ----------
-    name
-        The topic.
     partitions
         The new partition count. Changing it maps keys to different partitions.
     cleanup
@@ -254,7 +248,7 @@ def alter(
 
 @app.command(help_epilogue="")
 def trim(
-    name: str,
+    name: TopicArgument,
     /,
     *,
     before: str,
@@ -275,8 +269,6 @@ def trim(
 
     Parameters
     ----------
-    name
-        The topic.
     before
         The first offset to keep, or latest.
     partition
@@ -308,7 +300,7 @@ def trim(
 
 @app.command(help_epilogue="")
 def free_dedup_id(
-    name: str,
+    name: TopicArgument,
     dedup_id: str,
     /,
     *,
@@ -325,8 +317,6 @@ def free_dedup_id(
 
     Parameters
     ----------
-    name
-        The topic.
     dedup_id
         The ID.
     key
@@ -342,7 +332,7 @@ def free_dedup_id(
 
 @app.command(help_epilogue="")
 def delete(
-    name: str,
+    name: TopicArgument,
     /,
     *,
     yes: Annotated[bool, Parameter(name=("--yes", "-y"), negative=())] = False,
@@ -357,8 +347,6 @@ def delete(
 
     Parameters
     ----------
-    name
-        The topic.
     yes
         Do not ask for confirmation. The command asks only on a terminal.
     """

@@ -47,6 +47,7 @@ corgi user list""",
 Flag = Annotated[bool, Parameter(negative=())]
 Patterns = Annotated[list[str], Parameter(negative=())]
 _BOTH = (SCRAM_SHA_256, SCRAM_SHA_512)
+UserArgument = Annotated[str, Parameter(help="The user.")]
 
 
 @Parameter(name="*")
@@ -149,18 +150,18 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
 
 @app.command(help_epilogue="")
 def grant(
-    name: str, /, *, roles: RoleOptions = _NO_ROLES, cluster: ClusterOption = None, output: OutputOption = "table"
+    name: UserArgument,
+    /,
+    *,
+    roles: RoleOptions = _NO_ROLES,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
     """Give a user further roles.
 
     Example: corgi user grant billing --consume refunds --group accounting
 
     JSON: the user as in corgi user list
-
-    Parameters
-    ----------
-    name
-        The user.
     """
     _require(roles)
     _show("changed", call(cluster, lambda mq: mq.users.grant(name, **roles.roles())), output)
@@ -169,18 +170,18 @@ def grant(
 
 @app.command(help_epilogue="")
 def revoke(
-    name: str, /, *, roles: RoleOptions = _NO_ROLES, cluster: ClusterOption = None, output: OutputOption = "table"
+    name: UserArgument,
+    /,
+    *,
+    roles: RoleOptions = _NO_ROLES,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
     """Take roles from a user, at once and on open connections too.
 
     Example: corgi user revoke billing --consume refunds
 
     JSON: the user as in corgi user list
-
-    Parameters
-    ----------
-    name
-        The user.
     """
     _require(roles)
     _show("changed", call(cluster, lambda mq: mq.users.revoke(name, **roles.roles())), output)
@@ -188,17 +189,12 @@ def revoke(
 
 
 @app.command(help_epilogue="")
-def remove(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def remove(name: UserArgument, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Remove a user with its rules and tokens, and close its connections.
 
     Example: corgi user remove billing
 
     JSON: {"removed"}
-
-    Parameters
-    ----------
-    name
-        The user.
     """
     call(cluster, lambda mq: mq.users.remove(name))
     report_done(output, {"removed": name}, f"removed the user {name}")
@@ -261,7 +257,7 @@ def check_token(*, config: Path, output: OutputOption = "table") -> int:
 
 @app.command(name="password", help_epilogue="")
 def password_(
-    name: str,
+    name: UserArgument,
     /,
     *,
     ask_password: Flag = False,
@@ -279,8 +275,6 @@ def password_(
 
     Parameters
     ----------
-    name
-        The user.
     ask_password
         Prompt for the password, or read it from the first line of stdin.
     keep_old
@@ -301,17 +295,12 @@ def password_(
 
 
 @app.command(name="drop-old-password", help_epilogue="")
-def drop_old_password(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def drop_old_password(name: UserArgument, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Stop accepting the password that --keep-old has kept.
 
     Example: corgi user drop-old-password billing
 
     JSON: {"user", "has_old_password"}
-
-    Parameters
-    ----------
-    name
-        The user.
     """
     call(cluster, lambda mq: mq.users.drop_old_password(name))
     report_done(output, {"user": name, "has_old_password": False}, f"{name} has only its current password")
@@ -320,7 +309,7 @@ def drop_old_password(name: str, /, *, cluster: ClusterOption = None, output: Ou
 
 @app.command(help_epilogue="")
 def quota(
-    name: str,
+    name: UserArgument,
     /,
     *,
     connections: int | None = None,
@@ -336,8 +325,6 @@ def quota(
 
     Parameters
     ----------
-    name
-        The user.
     connections
         Maximum number of connections. A client has one to each node.
     bytes_per_s
