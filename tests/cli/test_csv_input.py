@@ -76,6 +76,18 @@ def test_a_line_that_is_no_row_is_named(content: str, column: str, named: str) -
         keys(content, column)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_utf16_without_a_mark_is_reported_with_the_option(encoding: str) -> None:
+    content = "user,amount\nu1,10".encode(encoding)
+    with pytest.raises(CorgiError, match=r"zero bytes.*--encoding utf-16-le"):
+        keys(content, "user")
+    warnings: list[str] = []
+    keys(content, "1", warnings=warnings)
+    assert len(warnings) == 1
+    assert "line 1 has zero bytes" in warnings[0]
+    assert "--encoding utf-16-le" in warnings[0]
+
+
 def test_short_rows_and_single_columns_are_rows() -> None:
     assert keys("user,amount,note\nu1,10\nu2,", "user") == keys("user\nu1\nu2", "user") == [b"u1", b"u2"]
 

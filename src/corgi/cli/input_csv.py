@@ -19,6 +19,7 @@ HEADER_LINES = 50  # the header must be among these first lines
 _DECLARATION = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's optional first line
 _FENCE = "```"  # of a Markdown code block
 _BOM = "\ufeff"  # in the middle of concatenated files
+_ZERO_BYTES = "has zero bytes; for UTF-16 without a byte order mark, add --encoding utf-16-le or utf-16-be"
 
 
 class Field(NamedTuple):
@@ -198,6 +199,7 @@ class ColumnKeys:
         columns = ", ".join(self._header)[:500]
         if not found:
             hint = f"its columns are: {columns}. None of the first {HEADER_LINES} lines has that column"
+            hint = f"the line {_ZERO_BYTES}" if "\0" in columns else hint
             where = "the first line" if number == 1 else f"line {number}, the first with content"
             raise CorgiError("invalid-argument", f"--key-column {name!r} is not in {where}", hint=hint)
         if len({self._header[index] for index in found}) > 1:
@@ -229,8 +231,10 @@ class ColumnKeys:
             self._warn_once("width", f"line {number} {what}")
         if not key:
             self._warn_once("empty", f"the key in line {number} is empty; check for a row of units or totals")
+        if "\0" in key:
+            self._warn_once("zero", f"the key in line {number} {_ZERO_BYTES}")
         if not key.isascii() and any("\udc80" <= character <= "\udcff" for character in key):
-            what = "is not UTF-8, and its bytes are used unchanged; convert the file to get the same keys as for text"
+            what = "is not UTF-8, and its bytes are used unchanged; add --encoding to get the same keys as for text"
             self._warn_once("encoding", f"the key in line {number} {what}")
 
     def _warn_once(self, kind: str, text: str) -> None:
