@@ -1,4 +1,4 @@
-"""What a publisher sees of a Paxos group whose backlog is full (``groups/backlog``).
+"""What a publisher sees of a Paxos group whose backlog is full (``paxos_groups/backlog``).
 
 - An idempotent producer's batch is refused as "overloaded". Its later batches are refused too, until that one returns
   or is stored through another node. They would otherwise be replicated, only to be rejected as out of order.

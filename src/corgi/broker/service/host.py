@@ -67,7 +67,7 @@ class Slots(Protocol):
 
 
 class Backlog(Protocol):
-    """The backpressure of one Paxos group on publishers (``groups/backlog``)."""
+    """The backpressure of one Paxos group on publishers (``paxos_groups/backlog``)."""
 
     @property
     def limited_until(self) -> float:
