@@ -300,9 +300,6 @@ class OneNode:
     def status(self) -> StatusReply:
         return status_reply(self, self.time - START_S, self.requests.counters())  # type: ignore[arg-type]
 
-    def possible_level(self) -> Level:
-        return self.recorded_level
-
     def require_level(self, active: Level, needed: Level, feature: str) -> None:
         require(active, self.recorded_level, needed, feature)
 

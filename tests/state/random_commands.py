@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from state_values import GROUPS, TOPIC, batch, data
+from state_values import GROUPS, TOPIC, batch, data, encode_log_time
 
 from corgi.base import levels
 from corgi.base.command import ANY_WRITER, CommandKind, encode_command, encode_data, encode_value
@@ -13,7 +13,6 @@ from corgi.core.state.commands import (
     encode_epoch,
     encode_feature_level,
     encode_log_start,
-    encode_log_time,
     encode_partition_close,
     encode_partition_open,
     encode_producers_expired,

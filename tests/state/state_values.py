@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgspec
+
 from corgi.base.batch import HEADER
 from corgi.base.command import CommandKind, encode_command, encode_data
-from corgi.base.ids import GroupId, NodeId, Origin, Slot, TopicId, make_origin
-from corgi.core.state.commands import encode_partition_open
+from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, TopicId, make_origin
+from corgi.core.state.commands import GuardKind, LogTime, encode_partition_open
 from corgi.core.state.machine import Machine, Outcome
 from timed_values import value_at
 
@@ -65,3 +67,13 @@ class Driver:
         (result,) = outcome.appends
         assert outcome.error == result.error
         return result.error, result.base_offset
+
+
+def guard_leader_at(ballot: Ballot) -> tuple[int, bytes]:
+    """Return a guard that logs of feature level 3 have. It fails with "not-leader"."""
+    return GuardKind.LEADER_AT, msgspec.msgpack.encode((ballot,))
+
+
+def encode_log_time(ahead_ms: int, back_ms: int) -> bytes:
+    """Return the command with which logs below feature level 5 set log time back."""
+    return msgspec.msgpack.encode(LogTime(ahead_ms, back_ms))

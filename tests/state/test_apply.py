@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from state_values import GROUPS, TOPIC, Driver, batch, data
+from state_values import GROUPS, TOPIC, Driver, batch, data, guard_leader_at
 
 from corgi.base import errors, levels
 from corgi.base.command import (
@@ -24,7 +24,6 @@ from corgi.core.state.commands import (
     encode_partition_close,
     encode_partition_open,
     encode_producers_expired,
-    guard_leader_at,
 )
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine

@@ -5,9 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.core.state.cluster_settings import available, check_cluster_settings, topic_defaults
+from corgi.core.state.cluster_settings import check_cluster_settings, topic_defaults
 from corgi.core.state.nodes import Nodes, View, encode_changes, settings_change
 
 STORED = {"retention_ms": "5", "transaction_timeout_max_ms": "7"}
@@ -51,8 +50,3 @@ def test_settings_are_encoded_only_while_there_are_any() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(view.encodable()), type=View).settings == STORED
     nodes.commit(view)
     assert len(nodes.stage(encode_changes([settings_change({})], 0)).encodable()) == fields
-
-
-def test_expiries_are_listed_from_their_level_on() -> None:
-    assert "offset_expiry_ms" not in available({}, levels.SHARE_STARTS)
-    assert available({}, levels.EXPIRY_SETTINGS)["offset_expiry_ms"] == "-1"

@@ -10,13 +10,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from restarting_driver import RestartingDriver
-from state_values import TOPIC, batch
+from state_values import TOPIC, batch, encode_log_time
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.core.state import dedup
-from corgi.core.state.commands import encode_log_time
 from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import DedupEntry, Published
 

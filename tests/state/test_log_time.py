@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from state_values import TOPIC, Driver, batch, data
+from state_values import TOPIC, Driver, batch, data, encode_log_time
 
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_value
 from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, GroupId, Offset, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
-from corgi.core.state.commands import encode_feature_level, encode_log_time
+from corgi.core.state.commands import encode_feature_level
 from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.core.state.index import Cleaned
 from corgi.core.state.machine import Machine

@@ -170,7 +170,7 @@ def encode_letter(
        messages that the producer compressed better than Corgi does. It always fits into ``letter_bytes_max``.
     4. Omitted: only the headers that locate the original message.
 
-    ``bytes_max`` comes from ``letter_bytes_max``, or is ``BATCH_BYTES_MAX`` in a cluster below feature level 3.
+    ``bytes_max`` comes from ``letter_bytes_max``.
     """
     key, value, headers, timestamp = fields
     if len(value or b"") < bytes_max and len(plain := encode_batch([fields])) <= bytes_max:

@@ -48,7 +48,6 @@ FENCED_WRITES = Level(4)  # any command may require that its leader has not been
 COMPACTED_TRANSACTIONS = Level(4)  # compaction covers transactional records and their markers
 LARGE_BATCHES = Level(4)  # a topic may accept batches above 8 MiB
 APPEND_TIME = Level(4)  # a leader may set the timestamps of batches; timestamp bounds and a deadline for compaction
-CLUSTER_SETTINGS = Level(4)  # `__meta` holds default retention and the limit on transaction timeouts
 OWNERS = Level(4)  # removed users, ended sessions, the owners of schedules and the sources of dead-letter topics
 POLLS = Level(4)  # timed leases in one request, and the topic settings for labels and redrives, which SQS queues use
 MOVED_DEADLINES = Level(4)  # backoffs and locks survive when log time is set back
@@ -104,7 +103,6 @@ SLEEPING_BATCHES = Level(8)  # a leader ends the postponement of a batch when on
 SHARE_STARTS = Level(8)  # a share group's start records the partition count, which identifies added partitions
 
 # Level 9, release 0.9.0
-EXPIRY_SETTINGS = Level(9)  # `__meta` holds the expiry of committed offsets and of transactional IDs
 SEPARATE_IDS = Level(9)  # transactional IDs and prepared messages have separate limits
 PARTITIONERS = Level(9)  # a topic can have a partitioner
 DECLARED_SETTINGS = Level(9)  # a topic records how its settings were declared, for Kafka's DescribeConfigs

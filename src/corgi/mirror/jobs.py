@@ -8,7 +8,7 @@ A change of a schedule, or a named timer that replaces another, can be both a fo
 Such a successor is written after the messages of the cycle that has read it, and before everything else.
 
 If cuts stay incomplete, the items are written nevertheless, and marked as early (ADR 61). The exceptions are in
-``_kinds_allowed_early`` and ``mirror.job_partition``. Whatever is withheld is dropped, and read again.
+``_write_early`` and ``mirror.job_partition``. Whatever is withheld is dropped, and read again.
 
 A mirror takes over a partition with an empty write, which fences any other. It then reads the partition's job state in
 both clusters. The fenced mirror takes it back only if the job state stops being refreshed, and a promotion takes it

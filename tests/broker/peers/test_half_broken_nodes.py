@@ -166,25 +166,6 @@ async def test_sound_node_does_not_rest_when_the_links_of_a_peer_recover_one_by_
     ]
 
 
-async def test_stall_ends_when_the_peer_goes_back_to_an_older_release(virtual_cluster, monkeypatch) -> None:
-    mq = await connect(virtual_cluster)
-    network = virtual_cluster.nodes.network
-    network.defects[1, 2] = DROPS_LARGE_PACKETS
-    await publish_for(mq, 1.5)
-    progress = node_of(virtual_cluster, 1).election.progress
-    assert progress.vitals.impairments
-    beat = network.beat
-
-    def beat_without_progress(process, peer, message) -> None:
-        beat(process, peer, structs.replace(message, vitals=None, received=None) if process.id == 2 else message)
-
-    monkeypatch.setattr(network, "beat", beat_without_progress)
-    network.repair(NodeId(1), NodeId(2))
-    await publish_for(mq, 1)
-    assert not progress.vitals.impairments
-    assert not progress.vitals.congested
-
-
 async def test_slow_link_is_used_when_no_other_majority_exists(virtual_cluster) -> None:
     mq = await connect(virtual_cluster)
     limp(virtual_cluster, "late-data")

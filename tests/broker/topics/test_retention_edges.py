@@ -78,13 +78,11 @@ def test_start_stays_in_a_leading_gap(level: levels.Level) -> None:
     assert (one.start_after(3), one.start_after(4)) == (0, 7)
 
 
-@pytest.mark.parametrize(
-    ("level", "committed", "start"), [(levels.NEWEST, 2, 2), (levels.MIRRORS, 2, 1), (levels.MIRRORS, 6, 6)]
-)
-def test_start_stops_before_an_offset_in_a_gap(level: levels.Level, committed: int, start: int) -> None:
+@pytest.mark.parametrize("level", [levels.SERVED, levels.NEWEST])
+def test_start_stops_before_an_offset_in_a_gap(level: levels.Level) -> None:
     one = Partition(level, mirror="following")
-    one.promote(one.batch(OLD, 0), one.batch(OLD, 1), one.batch(NOW, 6), committed=committed)
-    assert one.start_after(3) == start
+    one.promote(one.batch(OLD, 0), one.batch(OLD, 1), one.batch(NOW, 6), committed=2)
+    assert one.start_after(3) == 2
 
 
 @pytest.mark.parametrize("chunked", [False, True])

@@ -93,7 +93,7 @@ class Commits(Service):
             except CorgiError as error:
                 answer.refuse(place, error.kind.number, error.message)
                 continue
-            append = (CHECKPOINTS, int(group), self._batch(message, entry, group))
+            append = (CHECKPOINTS, int(group), self._batch(message, entry))
             if entry.version == ANY_VERSION:
                 places, appends = plain.setdefault(group, ([], []))
                 places.append(place)
@@ -110,7 +110,7 @@ class Commits(Service):
                 raise CorgiError("invalid-argument", "a checkpoint with results must name the version that it replaces")
             if self._router.to_write(entry.topic, entry.partition).group != group:
                 raise _wrong_group_error(entry.topic, entry.partition, group)
-            appends.append((CHECKPOINTS, int(group), self._batch(message, entry, group)))
+            appends.append((CHECKPOINTS, int(group), self._batch(message, entry)))
         guards = [_guard(message, entry) for entry in message.entries]
         body = encode_data(appends, guards)
         if len(body) > COMMAND_BYTES_MAX:
@@ -171,7 +171,7 @@ class Commits(Service):
         answer.waiting += 1
         self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s, fence=Unfenced.REQUEST)
 
-    def _batch(self, message: Commit, entry: CommitEntry, group: GroupId) -> bytes:
+    def _batch(self, message: Commit, entry: CommitEntry) -> bytes:
         key = CursorKey(message.group, entry.topic, entry.partition, entry.slice)
         record = CheckpointRecord(
             entry.owner_epoch, message.member, entry.offset, entry.ranges, entry.metadata, entry.reset

@@ -112,7 +112,7 @@ async def _write(host: ServiceHost, term: Term, target: Target, append_once: App
     number = host.meta.topics.group_of(key.topic, key.partition)
     if isinstance(key, SettledKey):
         settlement = Settlement(cause=Cause.RESET, reset=offset)
-        await append_once(number, encode_settlement(key, settlement, host.wall_ms(), host.meta.level))
+        await append_once(number, encode_settlement(key, settlement, host.wall_ms()))
         return
     epoch = term.owners.get(key.group, target.unit).owner_epoch + 1
     revocation = host.driver.start(term.owners.transfer(number, Owner(*key, epoch, ""), SUBMIT_TIMEOUT_S))

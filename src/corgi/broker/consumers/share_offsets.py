@@ -98,7 +98,7 @@ class ShareOffsets:
         if (found := self._router.topics.by_id.get(topic)) is not None:
             check_own_group(self._host.groups[number], key, found.config)
         records = [None] if start is None else [None, Settlement(start=start)]
-        batches = [encode_settlement(key, one, self._host.wall_ms(), self._host.meta.level) for one in records]
+        batches = [encode_settlement(key, one, self._host.wall_ms()) for one in records]
         not_being_deleted = guard_group_at(fence_key(name), ABSENT)  # a guard also makes the command atomic
         body = encode_data([(CHECKPOINTS, int(number), batch) for batch in batches], [not_being_deleted])
         await write(self._host, number, CommandKind.DATA, body, timeout_s=CONFIRM_S, fence=Unfenced.REQUEST)

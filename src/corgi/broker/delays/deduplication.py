@@ -65,9 +65,9 @@ class Deduplication(Service):
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         dedup_entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
         if message.settled_for is not None:
-            dedup_entry = self._retry_entry(route.group, message, dedup_entry)
+            dedup_entry = self._retry_entry(message, dedup_entry)
         if message.unique:
-            dedup_entry = self._unique_entry(route.group, message, payload, dedup_entry)
+            dedup_entry = self._unique_entry(message, payload, dedup_entry)
         named = b""
         if message.timer_name:
             named = new_key(message.topic, message.partition, message.timer_name, self._host.groups[route.group].level)
@@ -91,12 +91,12 @@ class Deduplication(Service):
         wait_s = timeout_s(message.timeout_ms)
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
-    def _retry_entry(self, group: GroupId, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
+    def _retry_entry(self, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
         return RetryEntry(
             **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for or ()
         )
 
-    def _unique_entry(self, group: GroupId, message: PublishOnce, batch: memoryview, entry: DedupEntry) -> UniqueEntry:
+    def _unique_entry(self, message: PublishOnce, batch: memoryview, entry: DedupEntry) -> UniqueEntry:
         if not self._host.meta.topics.by_id[message.topic].settings.results_group:
             raise CorgiError("invalid-argument", "unique needs a topic that was created with results")
         match plain_messages(batch):

@@ -164,11 +164,8 @@ class Heartbeats:
             self._timekeeper.heard(peer, message, view.echo_sent_at if message.echo else NEVER, CLOCK_VALID_S)
             if message.flow is not None:
                 news |= self._ctx.network.on_report(peer, message.flow, view.trip_s)
-            if message.vitals is None:
-                view.link.forget()
-            else:
-                queued = self._ctx.network.bytes_due(peer)
-                view.link.on_report(queued, message.received, view.heartbeat_at - previous_at, view.trip_s)
+            queued = self._ctx.network.bytes_due(peer)
+            view.link.on_report(queued, message.received, view.heartbeat_at - previous_at, view.trip_s)
             news |= self._take_leads(peer, view, message)
         if message.full != was_full:
             self._disk_space.refresh()

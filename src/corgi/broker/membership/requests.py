@@ -45,9 +45,8 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Service
-from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.core.state.cluster_settings import CLUSTER_SETTINGS, available, check_cluster_settings
+from corgi.core.state.cluster_settings import check_cluster_settings, effective
 from corgi.core.state.nodes import (
     NODE_ID_MAX,
     Change,
@@ -102,20 +101,18 @@ class Certified(Protocol):
 class MembershipRequests(Service):
     """``incarnations`` has the disk ids of peers that have connected."""
 
-    __slots__ = ("_barriers", "_host", "_incarnations", "_movers", "_names", "_own", "_sleeps")
+    __slots__ = ("_barriers", "_host", "_incarnations", "_movers", "_names", "_own")
 
     def __init__(
         self,
         host: ServiceHost,
         barriers: Barriers,
-        sleeps: Sleeps,
         movers: ReplicaMover,
         incarnations: Mapping[NodeId, bytes],
     ) -> None:
         self._host = host
         self._barriers = barriers
         self._incarnations = incarnations
-        self._sleeps = sleeps
         self._movers = movers
         self._names = NodeNames(host.options, lambda: self._view)
         own = host.options.node
@@ -136,7 +133,7 @@ class MembershipRequests(Service):
         self._movers.plan(self._recorded(view), planned.resolve, message.drain)
         plan = await planned
         listed = explained(self._listed(view, plan), plan, self._movers.loads.of)
-        return replace(listed, settings=available(view.settings, self._host.meta.level))
+        return replace(listed, settings=effective(view.settings))
 
     @handles(InviteNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_invite)
     async def _invite(self, client: ClientSession, message: InviteNode) -> NodesReply:
@@ -283,8 +280,6 @@ class MembershipRequests(Service):
     async def _configure(self, client: ClientSession, message: ConfigureCluster) -> NodesReply:
         def make(view: View) -> list[Change]:
             check_cluster_settings(message.changes)
-            for key in message.changes:
-                self._host.require_level(self._host.meta.level, CLUSTER_SETTINGS[key].level, key)
             merged = {**view.settings, **message.changes}
             return [settings_change({key: value for key, value in sorted(merged.items()) if value is not None})]
 

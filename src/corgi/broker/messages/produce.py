@@ -405,7 +405,7 @@ class Produces(Service):
                     records,
                 )
                 if parts is not None:
-                    self._keep_divided(request, i, route.group, parts)
+                    self._keep_divided(request, i, parts)
             if not group.is_serving:
                 if header.producer_id >= 0 and not self._known.get((topic, partition, header.producer_id)):
                     self.breaks.begin(request.client, topic, partition, header)
@@ -476,7 +476,7 @@ class Produces(Service):
         else:
             check_capacity(route, batch)
 
-    def _keep_divided(self, request: _Request, i: int, group: GroupId, parts: list[Append]) -> None:
+    def _keep_divided(self, request: _Request, i: int, parts: list[Append]) -> None:
         """Remember the appends that replace a batch with delayed records."""
         if request.divided is None:
             request.divided = {}

@@ -104,7 +104,7 @@ class PeerEvents:
         self._membership.announcements.send_to(peer)
         self._election.gossip.peer_connected(peer)
         self._recovery.identity.peer_connected(peer)
-        self._storage.repairs.peer_connected(peer)
+        self._storage.repairs.peer_connected()
         self._membership.levels.peer_connected(peer, version)
         self._services.queries.peer_connected(peer)
         self._recovery.installs.peer_connected(peer)

@@ -63,7 +63,6 @@ class Requests:
         """``services`` lists each service before those that build on it. ``counters`` are the node's."""
         self._host = host
         self._meta = host.meta
-        self._router = router
         self._scopes = host.scopes
         self._supervisor = supervisor
         self._counters = counters

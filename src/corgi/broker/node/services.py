@@ -8,7 +8,6 @@ from typing import Any, Protocol
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
-from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.access.entries import Entry
 from corgi.broker.consumers import queries as consumers
@@ -183,8 +182,6 @@ class NodeParts(ServiceHost, Protocol):
 
     def status(self) -> StatusReply: ...
 
-    def possible_level(self) -> Level: ...
-
 
 def _votes(node: NodeParts, member: NodeId) -> bool:
     """Return whether a member is known to vote. A peer whose disk is full is barred too, but only from leading."""
@@ -213,9 +210,7 @@ class Services:
         self.router.check_size = self.topic_sizes.check
         self.producer_names = ProducerNameLog(node, self.queries)
         producers = NewProducers(node, self.queries)
-        self.administration = Administration(
-            node, self.queries, self.sleeps, node.options.memory_groups, node.possible_level
-        )
+        self.administration = Administration(node, self.queries, self.sleeps, node.options.memory_groups)
         self.compaction = Compaction(node, node.values.read)
         self.compaction.is_full = self.topic_sizes.is_full
         self.kept_jobs = KeptJobs()
@@ -326,7 +321,7 @@ class Services:
             node.membership.loads,
         )
         self.node_requests = NodeRequests(node.status, node.membership.levels.raise_now)
-        membership = MembershipRequests(node, self.barriers, self.sleeps, self.movers, node.incarnations)
+        membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations)
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
         self.administration.load_of = node.membership.loads.of
@@ -469,7 +464,7 @@ class Services:
             membership,
             self.movers,
             OwnEvents(node, self.router, self.barriers, self.delivering.polls, self.users.authority),
-            RenewalClaims(node, self.users.authority, self.queries, self._claims),
+            RenewalClaims(self.users.authority, self.queries, self._claims),
             self.users,
         )
 

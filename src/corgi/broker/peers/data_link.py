@@ -54,10 +54,6 @@ class DataLink:
     def __init__(self, suspicion_s: float) -> None:
         self._suspicion_s = suspicion_s
         self.proven = False
-        self.forget()
-
-    def forget(self) -> None:
-        """Drop the verdict."""
         self.stalled = False
         self.stalled_bytes = 0  # what it delivered within the patience when it stalled
         self.reset()

@@ -6,7 +6,7 @@ Only a worker knows which of its messages have started, so a revocation is a han
 2. A worker drops what it has not started, and attaches again with ``Work.withdrawn``.
 3. The leader takes back what that request does not list. The rest has started.
 
-Invariant: a message is reported as started or returned only on its worker's word. One that a silent or older worker
+Invariant: a message is reported as started or returned only on its worker's word. One that a silent worker
 holds is reported as unconfirmed, and may still start.
 """
 

@@ -326,7 +326,7 @@ class WorkerSessions(Service):
             if state is State.STARTED or tried is None or not tried.suspect:
                 again.append(transition(state, Verdict.LAPSE, tried.attempts if tried else 0).entry(offset))
         free = max(self._led.retry_capacity(work.part) - len(tries), 0)
-        omitted = set([entry for entry in again if entry[0] not in tries][free:])  # level 2 would refuse them all
+        omitted = set([entry for entry in again if entry[0] not in tries][free:])
         again = [entry for entry in again if entry not in omitted]
 
         def noted(error: int = OK, _text: str = "") -> None:

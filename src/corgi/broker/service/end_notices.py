@@ -178,14 +178,14 @@ class EndNotices:
         return endings
 
     async def endings_of(
-        self, topic: TopicId, partition: int, tokens: Iterable[bytes | None], *, state: str = "", error: bytes = b""
+        self, topic: TopicId, partition: int, tokens: Iterable[bytes | None], *, state: str
     ) -> list[Append]:
-        """Return the records for the results topic of jobs that end in this ``state``, or as dead letters."""
+        """Return the records for the results topic of jobs that end in this ``state``."""
         source = self._host.meta.topics.by_id.get(topic)
         target = None if source is None else _results_for(self._host.meta, source, None)
         if source is None or target is None or target.group_of(partition) != source.group_of(partition):
             return []
-        marks = [(job_results.ENDING, state.encode())] if state else []
+        marks = [(job_results.ENDING, state.encode())]
         keys = list(map(job_results.ending_key, dict.fromkeys(filter(None, tokens))))
         appends: list[Append] = []
         for first in range(0, len(keys), STEP_ENDINGS):
@@ -193,7 +193,7 @@ class EndNotices:
                 await self._host.steps.next_step()
             now_ms = self._host.wall_ms()
             appends += _encode(
-                target, partition, [(key, error, marks, now_ms) for key in keys[first : first + STEP_ENDINGS]]
+                target, partition, [(key, b"", marks, now_ms) for key in keys[first : first + STEP_ENDINGS]]
             )
         return appends
 

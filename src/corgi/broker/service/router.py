@@ -162,7 +162,7 @@ class PartitionRouter(Service):
                 )
             return self._route_by_log(group, log)
         queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions, found.settings.partitioner))
-        route = self._route(repr(found.name), group, partition, found.settings, queues)
+        route = self._route(group, partition, found.settings, queues)
         is_for_letters = holds_letters(found.name) and found.source != ""  # a consumer cannot pass a failure without it
         if found.settings.max_bytes != UNLIMITED and not is_for_letters:
             route = route._replace(check_size=partial(self.check_size, topic))
@@ -186,10 +186,10 @@ class PartitionRouter(Service):
     def _route_by_log(self, group: GroupId, log: PartitionLog) -> PartitionRoute:
         """Return the route to an open partition that this node's view of `__meta` does not have yet."""
         queues = _UnknownPartitions(0, log.settings.partitioner)
-        return self._route(f"with the id {log.topic}", group, log.partition, log.settings, queues)
+        return self._route(group, log.partition, log.settings, queues)
 
     def _route(
-        self, name: str, group: GroupId, partition: int, settings: ParsedSettings, queues: KeyedPartitions
+        self, group: GroupId, partition: int, settings: ParsedSettings, queues: KeyedPartitions
     ) -> PartitionRoute:
         date_ms = self._host.timekeeper.date_ms
         bounds = settings.timestamp_bounds

@@ -119,7 +119,7 @@ class Spools(Service):
                 refused[i] = held_up[topic, partition]
                 continue
             try:
-                groups.add(self._admit(client, topic, partition, batch, placed=message.placed))
+                groups.add(self._admit(topic, partition, batch, placed=message.placed))
                 entries.append((topic, partition, bytes(batch)))
             except CorgiError as error:
                 refused[i] = error
@@ -127,9 +127,7 @@ class Spools(Service):
                     held_up[topic, partition] = error
         return groups, entries, refused
 
-    def _admit(
-        self, client: ClientSession, topic: TopicId, partition: int, batch: memoryview, *, placed: bool
-    ) -> GroupId:
+    def _admit(self, topic: TopicId, partition: int, batch: memoryview, *, placed: bool) -> GroupId:
         """Return the group of a batch that may be spooled. Raises CorgiError otherwise."""
         if not may_be_spooled(check_batch(batch)):
             text = "only non-transactional batches of idempotent producers can be spooled"

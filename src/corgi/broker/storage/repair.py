@@ -208,7 +208,7 @@ class Repairs:
                 self._ctx.later(partial(self._fail_waiters, key, want))
         self._ctx.wake_at(self._ctx.clock.now())
 
-    def peer_connected(self, peer: NodeId) -> None:
+    def peer_connected(self) -> None:
         """Retry the idle repairs, because the new peer may have their values."""
         for key, want in list(self._resting.items()):
             if want.lost:

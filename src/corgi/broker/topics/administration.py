@@ -16,12 +16,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, Offset, TopicId
 from corgi.base.job_results import SOURCE_LABEL
-from corgi.base.levels import Level
 from corgi.base.part_names import source_of_letters, source_of_results
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
@@ -48,7 +47,6 @@ from corgi.core.state.settings import (
     check_filters,
     check_fixed,
     check_letter_limit,
-    check_level,
     check_mirror_change,
     check_partition_count,
     check_settings,
@@ -68,7 +66,6 @@ TIMEOUT_S_MAX = 600.0
 ROUNDS_MAX = 8  # retries after concurrent changes to the topic
 ANCHOR_MAX = 2**31 - 1
 MEMORY_PATIENCE_S = 5.0
-LEVEL_CHECK_S = 0.05  # between checks of the feature level while it is being raised
 
 _META_GROUP = GroupId(0)
 _MEMORY_GROUPS_STALLED = (
@@ -108,21 +105,9 @@ class _Request:
 class Administration(Service):
     """Creates, changes and deletes topics. Each request returns its error in the reply."""
 
-    def __init__(
-        self,
-        host: ServiceHost,
-        queries: Queries,
-        sleeps: Sleeps,
-        memory_groups: int = 0,
-        rising_to: Callable[[], Level] = lambda: levels.FIRST,
-    ) -> None:
-        """The node's last ``memory_groups`` Paxos groups are memory groups.
-
-        ``rising_to`` returns the feature level to which the cluster is being raised.
-        """
-        self._rising_to = rising_to
+    def __init__(self, host: ServiceHost, queries: Queries, sleeps: Sleeps, memory_groups: int = 0) -> None:
+        """The node's last ``memory_groups`` Paxos groups are memory groups."""
         self._host = host
-        self._sleeps = sleeps
         self._groups = len(host.groups) - memory_groups  # as bootstrapped
         self._memory_groups = memory_groups
         self.when_opened: Callable[[Collection[str]], None] = lambda _: None  # these topics' partitions changed
@@ -267,25 +252,17 @@ class Administration(Service):
     # -- creating -----------------------------------------------------------------------------------------------------
 
     async def _create(self, request: _Request, message: CreateTopic) -> TopicReply:
-        while True:
-            try:
-                self._check_creation(message)
-            except CorgiError as error:
-                if error.code != "unsettled" or request.deadline.remaining_s <= LEVEL_CHECK_S:
-                    raise
-                await self._sleeps.sleep(LEVEL_CHECK_S)
-            else:
-                return await self._change(request, partial(self._creation, request, message))
+        self._check_creation(message)
+        return await self._change(request, partial(self._creation, request, message))
 
     def _check_creation(self, message: CreateTopic) -> None:
-        check_topic_name(message.name, self._host.meta.level)
+        check_topic_name(message.name)
         check_partition_count(message.partitions)
         check_settings(message.config)
         check_compatible(message.config)
         self._check_object_store({}, message.config)
         check_letter_limit(message.name, message.config)
-        self._check_level(message.config)
-        check_filters(message.config, message.config, self._host.meta.level)
+        check_filters(message.config, message.config)
         if self._topics.get(message.name) is None and not source_of_letters(message.name, self._topics.by_name):
             self.check_memory()  # dead-letter and retry topics are exempt, because settling needs them
         if not -1 <= message.anchor <= ANCHOR_MAX:
@@ -296,14 +273,6 @@ class Administration(Service):
             raise CorgiError("invalid-argument", "colocate_with determines the replicas; set only one of the two")
         if message.colocate_with and message.anchor != -1:
             raise CorgiError("invalid-argument", "colocate_with determines the anchor; set only one of the two")
-
-    def _check_level(self, config: Mapping[str, str] | Mapping[str, str | None]) -> None:
-        """Raise "unsupported-version" if a setting needs a higher level, or "unsettled" if that is being raised."""
-        try:
-            check_level(config, self._host.meta.level)
-        except CorgiError:
-            check_level(config, self._rising_to())
-            raise CorgiError("unsettled", "the cluster is being raised to the feature level that this needs") from None
 
     def _check_object_store(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
         """Refuse to turn object storage on without a store. A mirror's copy has its source's settings in any case."""
@@ -415,12 +384,11 @@ class Administration(Service):
         partitions = message.partitions or topic.partitions
         check_partition_count(partitions)
         check_settings(message.config)
-        self._check_level(message.config)
         check_copy_change(topic.name, topic.config, message.config, grows=partitions > topic.partitions)
         check_frozen_change(topic.name, topic.config, message.config, grows=partitions > topic.partitions)
         check_fixed(topic.name, topic.settings, ParsedSettings.of(config))
         check_compatible(config)
-        check_filters(message.config, config, self._host.meta.level)
+        check_filters(message.config, config)
         check_size_limits(ParsedSettings.of(config), partitions)
         self._check_object_store(topic.config, config)
         check_letter_limit(topic.name, config)

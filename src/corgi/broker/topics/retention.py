@@ -48,7 +48,6 @@ from corgi.broker.service.service import Service
 from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.rules import starts_in_gaps
 from corgi.core.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 500
@@ -201,10 +200,7 @@ class Retention(Service):
             return start
         if log.settings.mirror:  # a mirror ends gaps with empty batches, which have no age of their own
             start = self._boundaries.after_messages(group, log, start)
-        start = log.before_gap(start)
-        if start > log.start and not starts_in_gaps(log, group.machine.level) and _is_gap_in_use(group, log, start):
-            return Offset(start - 1)
-        return start
+        return log.before_gap(start)
 
     def _within_chunk(self, group: PaxosGroup, log: PartitionLog, start: Offset, now_ms: int) -> Offset:
         i = log.find(start)
@@ -224,14 +220,6 @@ class Retention(Service):
     def _done(self, group: GroupId, _outcome: Outcome) -> None:
         """Ignore the outcome: the next round proposes again if the command failed."""
         self._busy.discard(group)
-
-
-def _is_gap_in_use(group: PaxosGroup, log: PartitionLog, start: Offset) -> bool:
-    """Return whether a gap begins at ``start``, and a committed offset is in it."""
-    i = log.find(start)
-    end = log.entry(i).base_offset if i < log.count else start
-    cursors = group.machine.cursors.by_partition.get((log.topic, log.partition), {})
-    return start < end and any(start <= cursor.offset < end for cursor in cursors.values())
 
 
 def aged_by_slot(log: PartitionLog, now_ms: int) -> bool:

@@ -42,7 +42,7 @@ class Fencing:
         # By producer: the last group in which a successor would fence it.
         self._highest: ExpiringCache[Producer, int] = ExpiringCache(host.clock, inf)
 
-    async def fence(self, name: str, written: TransactionState, remaining_s: float) -> None:
+    async def fence(self, written: TransactionState, remaining_s: float) -> None:
         """Fence everything older than the record just written, in every Paxos group."""
         known = self._host.options.durable
         operations = [self._decisions.mark(known, written, False, remaining_s)]

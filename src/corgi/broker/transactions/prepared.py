@@ -138,7 +138,7 @@ class Prepared:
         return self._store(place.group, message, kept)
 
     async def _store(self, group: GroupId, message: t.Prepare, record: PreparedRecord) -> t.PrepareReply:
-        key, other_key = self._keys(group, message)
+        key, other_key = prepared_keys(message.id, message.topic, message.partition)
         batch = encode_record(key, _encode(record), self._host.wall_ms())
         patience_s = timeout_s(message.timeout_ms)
         other_version = ABSENT
@@ -166,15 +166,13 @@ class Prepared:
             raise CorgiError("topic-frozen")
         return t.PrepareReply(OK, "")
 
-    def _keys(self, group: GroupId, message: t.Prepare | t.Settle) -> tuple[bytes, bytes]:
-        return prepared_keys(message.id, message.topic, message.partition)
-
     def _is_stored_here(self, group: GroupId, message: t.Prepare) -> bool:
         """Return whether this node serves the Paxos group, and has stored an earlier attempt of the request."""
         replica = self._host.groups[group]
         if not replica.is_serving:
             return False
-        return any(key in replica.machine.transaction_records.by_key for key in self._keys(group, message))
+        keys = prepared_keys(message.id, message.topic, message.partition)
+        return any(key in replica.machine.transaction_records.by_key for key in keys)
 
     def _write(self, group: GroupId, body: bytes, remaining_s: float, *, frees_space: bool = False) -> Future[Outcome]:
         kind, fence = CommandKind.DATA, Unfenced.GUARDED
@@ -195,7 +193,7 @@ class Prepared:
     async def _settle(
         self, client: ClientSession, message: t.Settle, group: GroupId, deadline: Deadline
     ) -> t.SettleReply:
-        key, _ = self._keys(group, message)
+        key, _ = prepared_keys(message.id, message.topic, message.partition)
         stored = await self._read_unconfirmed(group, key, deadline)
         while True:
             if stored is None or not _is_in_partition(stored, message):
@@ -216,7 +214,7 @@ class Prepared:
 
     async def _read(self, group: GroupId, message: t.Settle, deadline: Deadline) -> tuple[bytes, StoredRecord]:
         """Return the key and the current record of a message. Raises CorgiError "unknown-transaction"."""
-        for key in self._keys(group, message):
+        for key in prepared_keys(message.id, message.topic, message.partition):
             stored = await self._queries.query_one(RECORD, group, key, deadline.remaining_s)
             if stored is not None and _is_in_partition(stored, message):
                 return key, stored

@@ -107,23 +107,23 @@ class Transactions:
             elif record is not None and mine and record.resumed_by == mine and record.epoch < EPOCH_MAX:
                 if attempts.current:  # the record is written, but an earlier attempt may have failed before the fence
                     if record.number:  # a name's first record has no predecessor, whichever ID the client has named
-                        await self.fencing.fence(name, _fence_of(mine, record), attempts.remaining_s)
+                        await self.fencing.fence(_fence_of(mine, record), attempts.remaining_s)
                     self._names.note(record.producer_id, record.epoch, client)
                     return record
                 await attempts.refresh()
             elif not self._producers.ready:
                 await self._producers.prepare()
             else:
-                successor, fence = self._next_epoch(name, record, life_ms)
+                successor, fence = self._next_epoch(record, life_ms)
                 successor = _replace(successor, resumed_by=mine)
                 if await unless_overtaken(decisions.write(name, record, successor, attempts.remaining_s)):
                     if fence is not None:
-                        await self.fencing.fence(name, fence, attempts.remaining_s)
+                        await self.fencing.fence(fence, attempts.remaining_s)
                     self._names.note(successor.producer_id, successor.epoch, client)
                     return successor
 
     def _next_epoch(
-        self, name: str, record: TransactionState | None, life_ms: int
+        self, record: TransactionState | None, life_ms: int
     ) -> tuple[TransactionState, TransactionState | None]:
         """Return the record of the next epoch or of a new producer ID, and the one that fences its predecessor."""
         if record is None:

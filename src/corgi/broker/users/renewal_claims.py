@@ -61,8 +61,7 @@ class ClaimTable:
 class RenewalClaims(Service):
     """Handles ClaimRenewal."""
 
-    def __init__(self, host: ServiceHost, authority: Authority, queries: Queries, table: ClaimTable) -> None:
-        self._host = host
+    def __init__(self, authority: Authority, queries: Queries, table: ClaimTable) -> None:
         self._authority = authority
         self._queries = queries
         self._table = table

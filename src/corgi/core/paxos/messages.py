@@ -79,7 +79,7 @@ class LeaderLives(PeerMessage, frozen=True, array_like=True, gc=False):
 class Accept(PeerMessage, frozen=True, array_like=True, gc=False):
     """Phase 2a. The payload is the value. Slots up to ``commit`` that were accepted in this ballot are chosen.
 
-    Since feature level 6, that may include ``slot`` itself. Nobody then waits for the vote.
+    That may include ``slot`` itself. Nobody then waits for the vote.
     """
 
     TYPE: ClassVar[int] = 68
@@ -99,7 +99,7 @@ class Accepted(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Round(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Votes and Accepts of any groups. ``lengths`` splits the payload into the values. Since feature level 6."""
+    """Votes and Accepts of any groups. ``lengths`` splits the payload into the values."""
 
     TYPE: ClassVar[int] = 120
     votes: tuple[Accepted, ...]
@@ -117,7 +117,7 @@ class Commit(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class ConfirmBallot(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Asks a voter whether it has promised no ballot above the leader's. Since feature level 8.
+    """Asks a voter whether it has promised no ballot above the leader's.
 
     ``origin`` and ``number`` identify the question. The answer is ``BallotConfirmed`` or ``Refuse``.
     """
@@ -140,7 +140,7 @@ class BallotConfirmed(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class AskReadSlot(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Asks the leader of ``ballot`` which slot a read must wait for. Since feature level 8.
+    """Asks the leader of ``ballot`` which slot a read must wait for.
 
     ``origin`` and ``number`` identify the question. ``prefix`` is the sender's chosen prefix.
     """

@@ -280,7 +280,7 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Part(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The bytes from ``offset`` on of a large message's payload. Since feature level 7.
+    """The bytes from ``offset`` on of a large message's payload.
 
     A ``lane`` carries one message at a time, which has a ``number``. The last part has the message's frame type as
     ``kind``, and its encoded ``header``.
@@ -295,7 +295,7 @@ class Part(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class LinkProbe(PeerMessage, frozen=True, array_like=True, gc=False):
-    """A large payload that tests a data link. Sent only to a peer whose heartbeats carry ``vitals``."""
+    """A large payload that tests a data link."""
 
     TYPE: ClassVar[int] = 119
 
@@ -321,7 +321,7 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     memory_unfit: bool = False  # ``unfit`` for memory groups; also set while they are in doubt
     memory_barred: bool = False  # ``barred`` for memory groups
     lacking: tuple[GroupId, ...] = ()  # groups whose values the sender is still fetching
-    idle: bool = False  # the sender has no work, and allows the receiver to pause. Since feature level 3
+    idle: bool = False  # the sender has no work, and allows the receiver to pause
     pause_ms: int = 0  # the next heartbeat comes this much later than usual
     date_shift: int | None = None  # the cluster's date minus ``wall_ms``, if known
     confirmed_shift: int | None = None  # the same for the confirmed date
@@ -332,7 +332,7 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     version: int = 0  # of the sender's entries
     since: int = 0  # ``leads`` has only the changes after this version; 0 if it is complete
     known: int = 0  # the version of the receiver's entries that the sender has
-    slack_ms: int = 0  # like ``pause_ms``, but the sender is busy and gets no more patience. Since feature level 6
+    slack_ms: int = 0  # like ``pause_ms``, but the sender is busy and gets no more patience
     flow: Flow | None = None
     admitted: int = 0  # with ``full``, the highest ``SpaceUse`` that its reserve still admits
 
@@ -352,7 +352,7 @@ class CutStep(IntEnum):
 
 
 class CutRequest(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Asks the leader of ``groups`` to take a step of a cut. Since feature level 3."""
+    """Asks the leader of ``groups`` to take a step of a cut."""
 
     TYPE: ClassVar[int] = 114
     cut: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
@@ -374,7 +374,7 @@ class CutReply(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class KeepCopy(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Asks a learner to keep its copy until the replica set change of ``ballot`` is decided. Since feature level 5."""
+    """Asks a learner to keep its copy until the replica set change of ``ballot`` is decided."""
 
     TYPE: ClassVar[int] = 116
     group: GroupId
@@ -402,7 +402,7 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LoadReport(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The load of groups that the sender leads. Since feature level 5."""
+    """The load of groups that the sender leads."""
 
     TYPE: ClassVar[int] = 118
     loads: dict[GroupId, GroupLoad]

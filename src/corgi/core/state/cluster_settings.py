@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.part_names import holds_letters
@@ -29,12 +28,11 @@ STORE_TARGET = "object_store_target"  # the location that `corgi store move` has
 
 
 class ClusterSetting(NamedTuple):
-    """A setting's default, its name among Kafka's broker keys (if any), its meaning, and the level that it needs."""
+    """A setting's default, its name among Kafka's broker keys (if any), and its meaning."""
 
     default: str
     kafka_key: str
     what: str
-    level: levels.Level = levels.CLUSTER_SETTINGS
 
 
 CLUSTER_SETTINGS = {
@@ -43,12 +41,11 @@ CLUSTER_SETTINGS = {
     TRANSACTION_TIMEOUT: ClusterSetting(
         "900000", "transaction.max.timeout.ms", "the longest transaction timeout of a Kafka producer"
     ),
-    OFFSET_EXPIRY: ClusterSetting(str(UNLIMITED), "", "when an idle consumer group expires", levels.EXPIRY_SETTINGS),
+    OFFSET_EXPIRY: ClusterSetting(str(UNLIMITED), "", "when an idle consumer group expires"),
     TRANSACTIONAL_ID_EXPIRY: ClusterSetting(
         str(int(TRANSACTION_IDLE_S * 1000)),
         "transactional.id.expiration.ms",
         "when an idle transactional ID expires",
-        levels.EXPIRY_SETTINGS,
     ),
 }
 
@@ -72,12 +69,6 @@ def check_cluster_settings(changes: Mapping[str, str | None]) -> None:
 def effective(stored: Mapping[str, str]) -> dict[str, str]:
     """Return every setting, with the default of those that are not stored."""
     return {key: stored.get(key, setting.default) for key, setting in CLUSTER_SETTINGS.items()}
-
-
-def available(stored: Mapping[str, str], level: levels.Level) -> dict[str, str]:
-    """Return the settings to list, without those that a later level adds, so that a program can write them back."""
-    level = max(level, levels.CLUSTER_SETTINGS)
-    return {key: text for key, text in effective(stored).items() if CLUSTER_SETTINGS[key].level <= level}
 
 
 def transaction_timeout_max_ms(stored: Mapping[str, str]) -> int:

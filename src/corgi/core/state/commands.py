@@ -248,18 +248,9 @@ def decode_timers_guard(body: Buffer) -> list[tuple[bytes, int]] | None:
     return decode_or_none(_timers_guard, body)
 
 
-def guard_leader_at(ballot: Ballot) -> tuple[int, bytes]:
-    """Return a guard that fails with "not-leader"."""
-    return GuardKind.LEADER_AT, _encode((ballot,))
-
-
 def decode_leader_guard(body: Buffer) -> Ballot | None:
     guard = decode_or_none(_leader_guard, body)
     return None if guard is None else Ballot(guard[0])
-
-
-def encode_log_time(ahead_ms: int, back_ms: int) -> bytes:
-    return _encode(LogTime(ahead_ms, back_ms))
 
 
 def encode_feature_level(level: Level) -> bytes:

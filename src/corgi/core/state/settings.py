@@ -98,13 +98,11 @@ def check_compatible(config: Mapping[str, str]) -> None:
         raise CorgiError("invalid-argument", "priorities need a topic with queues")
 
 
-def check_filters(changes: Mapping[str, str | None], config: Mapping[str, str], level: Level) -> None:
+def check_filters(changes: Mapping[str, str | None], config: Mapping[str, str]) -> None:
     """Raise CorgiError if a request sets an invalid filter, or too many. A mirror's copy gets those of its source."""
     texts = [text for text in filter_labels(changes).values() if text is not None]
     if not texts or mirrors.STATE in changes:
         return
-    if level < levels.FILTERS:
-        raise levels.not_active("filters", levels.FILTERS)
     for text in texts:
         parse_filter(text)
     if len(filter_labels(config)) > FILTERS_MAX:

@@ -124,7 +124,7 @@ async def _create(call: Call[Request], twice: set[object], topic: Wanted) -> Res
 
 def _partitions(call: Call[Request], topic: Wanted) -> int:
     try:
-        check_topic_name(topic.name, call.context.level)
+        check_topic_name(topic.name)
     except CorgiError as error:
         raise _RefusedError(Code.INVALID_TOPIC_EXCEPTION, error.message) from None
     nodes = call.context.node.options.members

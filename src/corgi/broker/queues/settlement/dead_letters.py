@@ -320,7 +320,7 @@ class DeadLetters:
         else:
             why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
             settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why, stores_outcomes=bool(endings))
-        batch = encode_settlement(job.key, settlement, self._host.wall_ms(), self._host.meta.level)
+        batch = encode_settlement(job.key, settlement, self._host.wall_ms())
         home.append((CHECKPOINTS, int(job.part.group), batch))
         self._store(job, copies, home)
 
