@@ -478,3 +478,12 @@ async def test_a_refused_certificate_stops_the_upgrade(monkeypatch: pytest.Monke
     cluster.errors = [CorgiError("authentication-failed")] * 6
     with pytest.raises(CorgiError) if has_certificate else contextlib.nullcontext():
         await cluster.resize(3).prepare(has_certificate=has_certificate)
+
+
+@pytest.mark.parametrize("is_rolling", [False, True])
+async def test_an_outdated_cluster_is_not_rolled(monkeypatch: pytest.MonkeyPatch, is_rolling: bool) -> None:
+    resolving(monkeypatch, 1, 2, 3)
+    cluster = Cluster(1, 2, 3)
+    cluster.errors = [CorgiError("unsupported-version")] * 3
+    with pytest.raises(CorgiError, match="could not link") if is_rolling else contextlib.nullcontext():
+        await cluster.resize(3).prepare(is_rolling=is_rolling)

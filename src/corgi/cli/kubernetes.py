@@ -214,7 +214,8 @@ def before_upgrade(
         await_safe_rollout(pods, timeout_s, say_once)
     if not fixed_members:
         resize = Resize(pods, connected, timeout_s, say_once)
-        run(resize.prepare(has_certificate=check_login and _admin_certificate() is not None), until_terminated=True)
+        has_certificate = check_login and _admin_certificate() is not None
+        run(resize.prepare(has_certificate=has_certificate, is_rolling=check_pods), until_terminated=True)
         if check_pods:  # again, because a drain can take hours
             await_safe_rollout(pods, timeout_s, say_once)
     report_done(output, {"nodes": nodes}, f"the StatefulSet can change to {nodes} pods")

@@ -32,16 +32,21 @@ class Resize:
         self._timeout_s = timeout_s
         self._say = report
 
-    async def prepare(self, *, has_certificate: bool = False) -> None:
+    async def prepare(self, *, has_certificate: bool = False, is_rolling: bool = False) -> None:
         """Return once the surplus pods can be deleted. Raises CorgiError "timeout", or the cluster's refusal.
 
         If no surplus pod exists, the cluster need not answer. An upgrade must be able to repair a broken cluster.
         But if it answers, it must accept the administrator's certificate, or the pods' commands would be locked out.
+        If the pods restart one at a time (``is_rolling``), it must also run a release that this one can link to.
         """
         try:
             if not await self._run(self._prepare):
                 return
         except CorgiError as error:
+            if is_rolling and error.code == "unsupported-version":
+                what = f"a restarted pod could not link to the others: {error.message}"
+                hint = "upgrade to 0.9.0 first, or delete the StatefulSet, which keeps the volumes, and upgrade again"
+                raise CorgiError(error.code, what, hint=hint) from None
             is_refused = has_certificate and error.code == "authentication-failed"
             if not is_refused and not await self._has_surplus_pods():
                 self._say(f"no pod will be deleted, so the upgrade continues without the cluster: {error.message}")
