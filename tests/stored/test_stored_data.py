@@ -122,7 +122,7 @@ async def test_released_data_folder_opens_and_continues(release, folder, chunked
     async with opened(folder, level) as mq:
         before = await all_messages(mq)
         [status] = await mq.status()
-        assert status.counters["feature_level"] == level, "the node can still be downgraded"
+        assert status.counters["feature_level"] == max(level, levels.SERVED), "later levels wait for their day"
         assert await mq.raise_level() == levels.NEWEST
     if chunked:
         async with opened(folder, level, chunked=("numbers", "newest", "fast")) as mq:
@@ -153,7 +153,7 @@ async def test_released_backup_is_restored(release, folder, chunked):
 async def test_embedded_broker_opens_a_released_folder(folder):
     async with corgi.embedded(folder, **PATIENT) as mq:
         await contents.check_level_1(mq)
-        assert (await mq.status())[0].counters["feature_level"] == levels.FIRST
+        assert (await mq.status())[0].counters["feature_level"] == levels.SERVED
 
 
 @pytest.mark.parametrize("release", RELEASES[:1])
@@ -167,9 +167,6 @@ async def test_released_cluster_grows_and_loses_its_first_node(folder):
         await asyncio.to_thread(cluster.start)
         async with corgi.connect(cluster.native, **PATIENT) as mq:
             before = await state(mq)
-            with pytest.raises(corgi.CorgiError, match="feature level"):
-                await mq.nodes.invite()
-            await mq.raise_level()
         await asyncio.to_thread(cluster.grow, 2)
         await asyncio.to_thread(cluster.shrink, 1, force=True)
         async with corgi.connect(cluster.native, **PATIENT) as mq:

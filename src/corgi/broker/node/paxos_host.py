@@ -26,6 +26,8 @@ from corgi.core.state.commands import encode_epoch
 class PaxosHost:
     """Shared by the replicas of all groups. ``paxos.host.Host`` documents the methods."""
 
+    spared_bytes = SMALL_ACCEPT_BYTES
+
     def __init__(
         self,
         ctx: NodeContext,
@@ -64,10 +66,6 @@ class PaxosHost:
         self.active = ctx.active
         self.spares: set[NodeId] = set()
         self.hedges: dict[GroupId, float] = {}
-
-    @property
-    def spared_bytes(self) -> int:
-        return SMALL_ACCEPT_BYTES
 
     def window(self, node: NodeId) -> Window:
         return self._own_window if node == self._ctx.options.node else self._ctx.network.to(node).votes
