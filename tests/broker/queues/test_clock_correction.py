@@ -1,4 +1,4 @@
-"""Backoffs, leases and locks after the clocks were a year ahead, at a feature level without elapsed time."""
+"""Backoffs, leases and locks after the clocks were a year ahead."""
 
 from __future__ import annotations
 
@@ -6,20 +6,13 @@ import pytest
 import share_cluster
 from queue_cluster import TOPIC, Client, QueueCluster
 
-from corgi.base import levels
 from corgi.broker.queues.shares.sessions import RENEW
 from corgi.wire.queue_messages import SettleMessages, StopWork, Work
 
 pytestmark = pytest.mark.long
 
 
-HOUR_MS = 3_600_000
-YEAR_MS = 365 * 24 * HOUR_MS
-
-
-@pytest.fixture(autouse=True)
-def _without_elapsed_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
+YEAR_MS = 365 * 24 * 3_600_000
 
 
 def withhold(world: QueueCluster, key: bytes, offset: int, ms: int, entry: str) -> None:
