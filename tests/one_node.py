@@ -10,7 +10,7 @@ from typing import Any
 from corgi.base.command import Buffer, CommandKind, encode_append, encode_command
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
-from corgi.base.levels import SERVED, Level, require
+from corgi.base.levels import SERVED, Level, not_active
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
@@ -301,7 +301,8 @@ class OneNode:
         return status_reply(self, self.time - START_S, self.requests.counters())  # type: ignore[arg-type]
 
     def require_level(self, active: Level, needed: Level, feature: str) -> None:
-        require(active, self.recorded_level, needed, feature)
+        if active < needed:
+            raise not_active(feature, needed)
 
     def note(self, name: str, group: GroupId, detail: str = "") -> None:
         """Discard the event."""

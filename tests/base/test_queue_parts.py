@@ -8,7 +8,7 @@ from typing import get_args, get_type_hints
 import pytest
 
 import corgi
-from corgi.base import job_results
+from corgi.base import job_results, part_names
 from corgi.base.auth.access import Access, Consumer, Kind, Operation
 from corgi.base.auth.roles import expand
 from corgi.base.ids import TopicId
@@ -19,7 +19,6 @@ from corgi.base.queue_parts import (
     PartRole,
     QueuePart,
     Treatment,
-    parts_of_group,
     parts_of_topic,
 )
 from corgi.client.consume.patterns import TopicSelection
@@ -35,7 +34,7 @@ CONFIG = {
     "redrive_topic": "q.failed",
     "ended_topic": "q.over",
 }
-PARTS = [*parts_of_topic("q", CONFIG, ["g"]), *parts_of_group("g")]
+PARTS = [*parts_of_topic("q", CONFIG, ["g"]), QueuePart(PartRole.BOOKKEEPER, part_names.bookkeeper("g"))]
 # A suffix counts at the start of a string, or after a placeholder or a wildcard. `TOPIC.results` in prose does not.
 SUFFIX = re.compile(r"(?:^|[}*+)\\]|%s)(?:\.(?:results|batches|replay|dead|retry)|-ended)(?![\w ])")
 

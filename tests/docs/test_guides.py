@@ -37,7 +37,7 @@ import pytest
 import corgi
 from corgi.base.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.core.state.topics import default_anchor
+from corgi.core.state.topics import family_anchor
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 
@@ -169,7 +169,7 @@ def with_other_names(text: str, groups: int, *, together: bool) -> str:
     for position, name in enumerate(dict.fromkeys(CREATED.findall(text))):
         wanted = 0 if together else position % groups
         candidates = (f"{name}{number}" for number in count())
-        new = next(one for one in candidates if default_anchor(one, groups) == wanted)
+        new = next(one for one in candidates if family_anchor(one, groups) % groups == wanted)
         text = re.sub(rf'(?<=["/])(?<!kind="){re.escape(name)}(?=["./])', new, text)
         text = re.sub(rf"(<!-- prints: .*?)\b{re.escape(name)}(?=[./@])", rf"\g<1>{new}", text)
     return text

@@ -14,7 +14,7 @@ from corgi.lab.sim.clients.queue_features import JOBS, ONCE, POLLS, TIMERS, draw
 from corgi.lab.sim.faults import KINDS
 from corgi.lab.sim.focus import FOCUSES
 from corgi.lab.sim.report import explain
-from corgi.lab.sim.run import OPERATIONS_PER_S, Options, run_seed, run_suite
+from corgi.lab.sim.run import OPERATIONS_PER_S, Options, run_seed
 from corgi.lab.sim.world import World
 from effort import CAMPAIGN
 
@@ -31,7 +31,8 @@ FAILED_ONCE = [
 def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
     """Assert that all seeds pass, and return their combined coverage."""
     coverage: Counter[str] = Counter()
-    for result in run_suite(first, count, options=options):
+    for seed in range(first, first + count):
+        result = run_seed(seed, options)
         assert result.ok, explain(result)
         assert result.seconds >= result.options.phases.seconds_min
         assert (

@@ -23,7 +23,7 @@ from corgi.core.state.machine import Outcome
 from corgi.core.state.rules import MALFORMED, UNSUPPORTED
 from corgi.core.state.settings import check_settings
 from corgi.core.state.snapshot import Capture
-from corgi.core.state.topics import Topic, TopicRecord, Topics, default_anchor, encode_topic_record
+from corgi.core.state.topics import Topic, TopicRecord, Topics, encode_topic_record, family_anchor
 
 DATA = CommandKind.DATA
 
@@ -182,7 +182,7 @@ def test_partitions_are_placed_in_groups() -> None:
     for group in range(8):
         here = list(topic.partitions_in(GroupId(group)))
         assert here == [partition for partition in range(20) if topic.group_of(partition) == group]
-    assert default_anchor("orders", 8) == 2, "must never change, since it determines where stored data is"
+    assert family_anchor("orders", 8) % 8 == 2, "must never change, since it determines where stored data is"
 
 
 def test_groups_of_partitions(driver: Driver) -> None:

@@ -254,7 +254,6 @@ DISK_FULL = BY_CODE["disk-full"].number
 PARTITION_NOT_OPEN = BY_CODE["partition-not-open"].number
 RECOVERING = BY_CODE["recovering"].number
 UNSETTLED = BY_CODE["unsettled"].number
-RECORD_DAMAGED = BY_CODE["record-damaged"].number
 CONSUMER_FENCED = BY_CODE["consumer-fenced"].number
 CHECKPOINT_MOVED = BY_CODE["checkpoint-moved"].number
 TRANSACTION_FENCED = BY_CODE["transaction-fenced"].number

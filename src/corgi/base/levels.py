@@ -154,18 +154,6 @@ def not_served() -> CorgiError:
     )
 
 
-def require(active: Level, recorded: Level, needed: Level, feature: str) -> None:
-    """Check that a feature can be used at the ``active`` level, on a node that has ``recorded`` a level.
-
-    Raises CorgiError "unsettled", which clients retry, while the level is being activated, else "unsupported-version".
-    """
-    if active >= needed:
-        return
-    if recorded >= needed:
-        raise CorgiError("unsettled", f"feature level {needed}, which is required for {feature}, is being activated")
-    raise not_active(feature, needed)
-
-
 def remembered_ms(level: Level) -> int:
     """Return how long the state recognises a repeated request, after its timer or deduplication window has ended."""
     return REMEMBERED_MS if level >= LONGER_HISTORY else LEVEL_3_REMEMBERED_MS

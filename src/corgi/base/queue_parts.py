@@ -132,11 +132,6 @@ def named_parts(name: str, config: Mapping[str, str]) -> list[QueuePart]:
     return parts
 
 
-def parts_of_group(name: str) -> list[QueuePart]:
-    """Return the parts of a consumer group, apart from those that it has in each topic."""
-    return [QueuePart(PartRole.BOOKKEEPER, part_names.bookkeeper(name))]
-
-
 class ExistingParts:
     """Finds the parts of a topic among the topics of a cluster. It needs only their names."""
 

@@ -47,7 +47,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         session_ms: The silence after which its messages are redelivered.
         start: The start offset of a group with no state yet, or -1 for the log start.
         session: A name shared by one client's workers, so that they are recorded in the log once.
-        unordered: The client handles messages that are leased one by one (see Taken).
+        unordered: Ignored. Every client handles messages that are leased one by one (see Taken).
         delegated: Other connections settle its messages, with ``SettleMessages.holder``. The leader then reports what
             became of those in ``held``, in a Taken without batches.
         named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if the message has
@@ -79,7 +79,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     delegated: bool = False
     named: tuple[tuple[Offset, bytes | None, int], ...] = ()
     sleeps: bool = False
-    withdrawn: bool | None = None
+    withdrawn: bool = False
     continuing: tuple[Continuing, ...] = ()
     held_unordered: tuple[Offset, ...] = ()
     attempts_max: int = 0

@@ -191,7 +191,7 @@ def test_a_damaged_value_fails_its_partition_and_no_other() -> None:
     _, done = node.reads.pop()
     done(CorgiError("record-damaged"))
     node.turns()
-    assert client.answer(correlation).partitions[0][0] == errors.RECORD_DAMAGED
+    assert client.answer(correlation).partitions[0][0] == errors.BY_CODE["record-damaged"].number
     assert node.client().call(m.Fetch(0, 1, ALL, ((topic, 1, 0, ALL),))).partitions[0][0] == 0
 
 

@@ -272,7 +272,7 @@ def test_a_damaged_value_ends_its_subscription_and_no_other() -> None:
     node.turns()
     node.thaw()
     (ended,) = client.take(m.SubscriptionEnded)
-    assert (ended.subscription, ended.error) == (0, errors.RECORD_DAMAGED)
+    assert (ended.subscription, ended.error) == (0, errors.BY_CODE["record-damaged"].number)
     assert values(client.delivered(1)) == [b"1"]
 
 

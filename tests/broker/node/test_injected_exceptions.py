@@ -176,7 +176,7 @@ async def test_every_request_fails_alone(mq, virtual_cluster):
         recover(node)
     for use in USES:
         await use(mq)
-    assert node.counters["request_faults"] == len(node.requests.handlers)
+    assert node.scopes.totals["request"] == len(node.requests.handlers)
 
 
 @pytest.mark.virtual_cluster(nodes=3, groups=2)

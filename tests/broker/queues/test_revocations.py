@@ -72,12 +72,6 @@ def test_silent_worker_keeps_its_unstarted_messages(world):
     assert (world.client.replies[0].stale, world.left()) == ((1, 2), [1, 2])
 
 
-def test_older_worker_is_not_asked(world):
-    worker = world.attach("w")
-    assert world.ask(purge(0, 1, 2)).stale == (0, 1, 2)
-    assert (revocations(worker), world.left()) == ([], [0, 1, 2])
-
-
 def test_purge_takes_the_messages_of_a_dead_worker(world):
     worker = world.attach("w", withdrawn=False)
     world.disconnect(world.leader(), worker)

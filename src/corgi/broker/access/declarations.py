@@ -30,13 +30,11 @@ Filter = Callable[[Check, Any], Any]
 class Feature(NamedTuple):
     """The feature level that a request needs. ``name`` completes "feature level N is required for".
 
-    A request with the fields ``topic`` and ``partition`` needs it in that partition's Paxos group, and any other in the
-    cluster's metadata. With ``at_leader``, only that group's leader handles the request, so only it judges the level.
+    The request has the fields ``topic`` and ``partition``, and only that partition's leader handles it.
     """
 
     level: Level
     name: str
-    at_leader: bool = False
 
 
 @dataclass(frozen=True, slots=True)

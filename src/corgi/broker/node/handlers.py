@@ -82,18 +82,16 @@ def _requiring(feature: Feature, handler: Handler, host: ServiceHost, router: Pa
 
 
 def _level_for(message: Any, feature: Feature, host: ServiceHost, router: PartitionRouter) -> Level:
-    """Return the level of the Paxos group of the request's partition, or the metadata's if it names no partition.
+    """Return the level of the Paxos group of the request's partition.
 
     Clients do not retry "unsupported-version", and a node that lags may not know the level yet. So the router's errors
-    come first, and so does "not-leader" if the request is for the leader.
+    come first, and so does "not-leader".
     """
-    if not (hasattr(message, "topic") and hasattr(message, "partition")):
-        return host.meta.level
     number = router.group_to_read(message.topic, message.partition)
     if number >= len(host.groups):
         raise CorgiError("partition-not-open", f"this node has not started Paxos group {number} yet")
     group = host.groups[number]
-    if feature.at_leader and group.level < feature.level and not (group.is_serving and group.replica.leading):
+    if group.level < feature.level and not (group.is_serving and group.replica.leading):
         if group.is_serving and not group.replica.route():  # an idle Paxos group elects a leader only for a command
             host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
         raise CorgiError("not-leader", f"this node does not lead Paxos group {number}")

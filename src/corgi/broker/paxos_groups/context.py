@@ -87,10 +87,17 @@ class NodeContext:
         return self.recorded_level if self.has_heard_level or is_alone else levels.NEWEST
 
     def require_level(self, active: Level, needed: Level, feature: str) -> None:
-        """Raise the errors of ``levels.require`` unless the ``active`` level of a group allows the feature."""
-        if active < needed and self.recorded_level < needed <= self.possible_level():
+        """Check that the ``active`` level of a group allows a feature.
+
+        Raises CorgiError "unsettled", which clients retry, while that may soon be so, else "unsupported-version".
+        """
+        if active >= needed:
+            return
+        if self.possible_level() < needed:
+            raise levels.not_active(feature, needed)
+        if self.recorded_level < needed:
             raise CorgiError("unsettled", f"this node has not heard from a peer whether the cluster supports {feature}")
-        levels.require(active, self.recorded_level, needed, feature)
+        raise CorgiError("unsettled", f"feature level {needed}, which is required for {feature}, is being activated")
 
     def count(self, name: str, by: int = 1) -> None:
         """Add to a counter."""

@@ -16,18 +16,10 @@ from hashlib import blake2b
 from corgi.base.ids import Offset
 from corgi.broker.queues.workers import Worker
 from corgi.core.state import dedup
-from corgi.core.state.dedup import DedupEntry
-from corgi.wire.queue_bounds import LEASE_MS_MAX
 
 
 def is_marked(worker: Worker, offset: Offset) -> bool:
     part = worker.at.part
-    return part.shared.host.groups[part.group].machine.dedup_ids.find(_mark(worker, offset).id) is not None
-
-
-def _mark(worker: Worker, offset: Offset) -> DedupEntry:
-    """Return an entry that lasts as long as the longest lease of a stream."""
-    log = worker.at.part.log
-    job = b"cancelled job/%d/%d/%d/%b" % (log.topic, log.partition, offset, worker.name.encode())
+    job = b"cancelled job/%d/%d/%d/%b" % (part.log.topic, part.log.partition, offset, worker.name.encode())
     id_ = blake2b(job, digest_size=dedup.ID_BYTES).digest()
-    return DedupEntry(id_, id_[: dedup.TOKEN_BYTES], window_ms=LEASE_MS_MAX)
+    return part.shared.host.groups[part.group].machine.dedup_ids.find(id_) is not None

@@ -60,7 +60,7 @@ class Revocations(Service):
         """
         revocation = _Revocation(work, offsets, {}, set(), self._host.clock.now() + ANSWER_S, Future())
         for worker in cast("Iterable[Worker]", work.workers.values()):
-            if worker.attachment.revocable and revocation.concerns(worker):
+            if revocation.concerns(worker):
                 revocation.asked[worker] = None
                 _notify(worker)
         if not self._pending:
@@ -86,7 +86,7 @@ class Revocations(Service):
     def inherited(self, worker: Worker) -> None:
         """Repeat a pause or a change of limits for a worker that is new to this leader, and may have missed it."""
         controls = worker.at.dispatch.settled.controls
-        if worker.attachment.revocable and (controls.paused or controls.paused_keys or worker.at.reconfigured):
+        if controls.paused or controls.paused_keys or worker.at.reconfigured:
             _notify(worker)
 
     def next_deadline(self) -> float | None:

@@ -118,8 +118,8 @@ class WorkerSessions(Service):
         session = message.session or message.worker
         delegated = message.held if message.delegated else ()
         attachment = Attachment(
-            client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
-            message.sleeps, message.withdrawn is not None, message.delegated, message.attempts_max,
+            client, message.number, message.room, message.session_ms, session, delegated,
+            message.sleeps, message.delegated, message.attempts_max,
             message.host, message.release, message.declaration,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
@@ -231,7 +231,7 @@ class WorkerSessions(Service):
         self._lost.pop(worker, None)
         self._workers.get(worker.client, {}).pop(worker.attachment.number, None)
         worker.reattach(attachment)
-        spent = worker.spent(message.spent, withdrawn=bool(message.withdrawn))
+        spent = worker.spent(message.spent, withdrawn=message.withdrawn)
         held = frozenset(message.held)
         returns_some = not held.issuperset(worker.out)
         work.dispatch.returns.give_back(worker, held, locked=False, spent=spent)
@@ -239,7 +239,7 @@ class WorkerSessions(Service):
             work.wake_idle_before(worker)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.handover.keep(worker, message.held, message.held_unordered)
-        self._revocations.attached(worker, withdrawn=bool(message.withdrawn))
+        self._revocations.attached(worker, withdrawn=message.withdrawn)
         return worker
 
     # -- heartbeats and leaving ---------------------------------------------------------------------------------------

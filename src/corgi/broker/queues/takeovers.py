@@ -97,8 +97,8 @@ class Takeovers(Service):
         led.when_ticked.append(self._tick)
         led.when_ended.append(self._ended)
 
-    # Until level 11: the feature is declared, here and in ``levels.require`` below.
-    @handles(Declare, permission=consumes, feature=Feature(levels.DECLARATIONS, "declarations", at_leader=True))
+    # Until level 11: the feature is declared, here and in ``require_level`` below.
+    @handles(Declare, permission=consumes, feature=Feature(levels.DECLARATIONS, "declarations"))
     async def declare(self, client: ClientSession, message: Declare) -> DeclareReply:
         """Reply once the declaration is in force everywhere, or at once if it has to wait for other workers to stop."""
         async with self._led.leading(message.topic, message.partition) as part:
@@ -174,7 +174,7 @@ class Takeovers(Service):
     async def _take_over(self, queue: _Queue, client: ClientSession, declaration: Declaration) -> None:
         part, topic, declared = queue.part, self._topic_of(queue.part), self._declared(queue)
         for group in {topic.group_of(partition) for partition in range(topic.partitions)}:
-            levels.require(self._host.groups[group].level, levels.DECLARATIONS, levels.DECLARATIONS, "declarations")
+            self._host.require_level(self._host.groups[group].level, levels.DECLARATIONS, "declarations")
         number = declared.number + 1
         record = Settlement(takeover=Takeover(number, declaration, topic.partitions))
         queue.is_busy, queue.is_disturbed, queue.vacant_since = True, False, inf

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
 from corgi.base.declarations import Declaration
-from corgi.base.errors import BY_CODE, NOT_LEADER
+from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
@@ -29,8 +29,6 @@ FIRST = 64  # a reader's initial credit; it grows by one for each message that t
 OUT_BYTES_MAX = 4 * MIB  # in flight at one worker, approximately; one message may be larger
 REFILLED_CREDIT_MAX = 256  # a worker with more messages in flight has enough work for the duration of a write
 MESSAGE_COST = 1_024  # dispatching a message takes about as long as sending this many bytes
-OUTDATED = BY_CODE["unsupported-version"].number
-OUTDATED_TEXT = "messages without a key and key_concurrency need corgi 0.3 or later; upgrade this worker's SDK"
 
 
 class Attachment(NamedTuple):
@@ -41,10 +39,8 @@ class Attachment(NamedTuple):
     credit: int
     timeout_ms: int
     session: str  # the name in the log, which the workers of one client may share
-    unordered: bool  # it handles messages that are leased one by one
     delegated: tuple[Offset, ...] = ()  # the messages that it holds, if other connections settle them
     sleeps: bool = False  # it does not renew its lease while it holds nothing
-    revocable: bool = False  # it returns its prefetched messages on request
     lends: bool = False  # other connections settle its messages
     attempts_max: int = 0  # see ``Work``
     host: str = ""
@@ -259,19 +255,10 @@ class Worker:
             self._taken = at.dispatch.delivery.take_more(self, self.acknowledging, credit)
         if was_empty and self._taken and self.attachment.sleeps:
             self.woken_at = at.part.shared.host.clock.now()
-        if not self.attachment.unordered and any(map(at.dispatch.in_flight.is_unordered, self._taken)):
-            self._end_outdated()
-        elif not self._taken and self.queue is None:
+        if not self._taken and self.queue is None:
             at.idle[self] = None
         elif at.dispatch.delivery.spare:
             self._pass_on_wakeup()
-
-    def _end_outdated(self) -> None:
-        """End a worker whose client would hold unordered messages without ever handling or returning them."""
-        taken, self._taken = self._taken, []
-        self.at.dispatch.returns.put_back(self, taken, locked=False)
-        self.end(OUTDATED, OUTDATED_TEXT)
-        self.at.wake_consumers()
 
     def _frame_bytes(self, turn: Turn) -> int:
         """Return the size of the next frame, behind which the response to a heartbeat must wait.

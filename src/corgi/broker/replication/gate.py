@@ -18,6 +18,8 @@ from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
+from corgi.broker.service.fence import Fence, Unfenced
+from corgi.core.state.outcomes import Outcome
 
 ADMITTED = (CommandKind.BARRIER, CommandKind.FEATURE_LEVEL)
 PATIENCE_S = 1.0  # a group that needs longer lacks a member or a majority
@@ -25,11 +27,11 @@ WAITING_MAX = 1000  # for each Paxos group
 
 
 class Waiting(NamedTuple):
-    """A command. ``submit`` queues it, and ``refuse`` reports an error number instead."""
+    """A command. ``submit`` queues it, and ``done`` receives a refusal. Both run in the scope of its caller."""
 
     until: float
     submit: Callable[[], None]
-    refuse: Callable[[int], None]
+    done: Callable[[Outcome], None]
 
 
 class Gate:
@@ -43,12 +45,23 @@ class Gate:
         """Return whether a command must wait. It also waits behind earlier ones, which it may not overtake."""
         return (group.is_gated or group.id in self.waiting) and kind not in ADMITTED
 
-    def add(self, group: GroupId, command: Waiting) -> None:
-        queue = self.waiting.setdefault(group, deque())
-        if len(queue) < WAITING_MAX:
-            queue.append(command)
+    def hold(
+        self, group: Group, submit: Callable[..., None], done: Callable[[Outcome], None], timeout_s: float, fence: Fence
+    ) -> None:
+        """Let a command wait. It keeps its deadline and its leader's ballot."""
+        clock, bind = self._ctx.clock, self._ctx.scopes.bind
+        deadline, fixed_fence = clock.now() + timeout_s, group.replica.ballot if fence is None else fence
+        again = bind(lambda: submit(timeout_s=deadline - clock.now(), fence=fixed_fence))
+        command = Waiting(min(deadline, clock.now() + PATIENCE_S), again, bind(done))
+        if type(fence) is not Unfenced and not group.replica.leading:
+            self._refuse(command, errors.NOT_LEADER)
+        elif len(self.waiting.get(group.id, ())) >= WAITING_MAX:
+            self._refuse(command, errors.OVERLOADED)
         else:
-            command.refuse(errors.OVERLOADED)
+            self.waiting.setdefault(group.id, deque()).append(command)
+
+    def _refuse(self, command: Waiting, error: int) -> None:
+        self._ctx.later(lambda: command.done(Outcome(self._ctx.origin, 0, error, (), -1)))
 
     def advance(self) -> None:
         """Submit the commands of the groups that have risen, and refuse those that have waited too long."""
@@ -59,6 +72,6 @@ class Gate:
                     command.submit()
                 continue
             while queue and queue[0].until <= now:
-                queue.popleft().refuse(errors.NO_QUORUM)
+                self._refuse(queue.popleft(), errors.NO_QUORUM)
             if not queue:
                 del self.waiting[number]

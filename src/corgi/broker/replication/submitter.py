@@ -25,7 +25,7 @@ from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.paxos_groups.proposals import NO_FENCE, Proposals
 from corgi.broker.replication.fencing import seal
-from corgi.broker.replication.gate import PATIENCE_S, Gate, Waiting
+from corgi.broker.replication.gate import Gate
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.storage.disk_space import DiskSpace
@@ -70,7 +70,8 @@ class Submitter:
         proposals = found.proposals
         self._ctx.flush_again = True
         if (found.machine.level < levels.SERVED or self.gate.waiting) and self.gate.holds(found, kind):
-            self._hold(found, kind, body, done, timeout_s, leader_ack, frees_space=frees_space, fence=fence)
+            again = partial(self.submit, group, kind, body, done, leader_ack=leader_ack, frees_space=frees_space)
+            self.gate.hold(found, again, done, timeout_s, fence)
             return
         error, ballot, flags = errors.OK, NO_FENCE, 0
         disk_space = self._disk_space
@@ -100,40 +101,6 @@ class Submitter:
         now = self._ctx.clock.now()
         due_at = wait_s and now + wait_s
         proposals.submit(kind, body, done, now + timeout_s, leader_ack, fence=ballot, flags=flags, due_at=due_at)
-
-    def _hold(
-        self,
-        group: Group,
-        kind: CommandKind,
-        body: Body,
-        done: Callable[[Outcome], None],
-        timeout_s: float,
-        leader_ack: Callable[[], None] | None,
-        *,
-        frees_space: bool,
-        fence: Fence,
-    ) -> None:
-        """Let a command wait at the gate. It keeps its caller's scope, its deadline and its leader's ballot."""
-        ctx = self._ctx
-        now = ctx.clock.now()
-        deadline = now + timeout_s
-        fixed_fence = group.replica.ballot if fence is None else fence
-
-        def submit() -> None:
-            left_s = deadline - ctx.clock.now()
-            self.submit(
-                group.id, kind, body, done,
-                timeout_s=left_s, leader_ack=leader_ack, frees_space=frees_space, fence=fixed_fence,
-            )  # fmt: skip
-
-        def refuse(error: int) -> None:
-            ctx.later(lambda: done(Outcome(ctx.origin, 0, error, (), -1)))
-
-        if type(fence) is not Unfenced and not group.replica.leading:
-            refuse(errors.NOT_LEADER)
-            return
-        until = min(deadline, now + PATIENCE_S)
-        self.gate.add(group.id, Waiting(until, ctx.scopes.bind(submit), ctx.scopes.bind(refuse)))
 
     def append(
         self,

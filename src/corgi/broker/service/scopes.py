@@ -32,7 +32,7 @@ RECOVERED_S = 60.0  # a subject that has not failed for this long after its back
 CAUSES_MAX = 1_000  # whose tracebacks are logged
 CONSENSUS = "corgi.core.paxos."
 
-# Work whose failures are also reported under the names of earlier releases.
+# Work on a queue's derived state, which is rebuilt after a failure.
 _QUEUE_STATE = frozenset({"dispatcher", "key index", "key search", "key lookup", "cleanup pass"})
 
 P = ParamSpec("P")
@@ -302,8 +302,6 @@ class Scopes:
     def _count(self, subject: Subject) -> None:
         self.totals[subject.kind] += 1
         self._host.count("internal_errors")
-        if subject.kind is Kind.REQUEST:
-            self._host.count("request_faults")
         if subject.name in _QUEUE_STATE:
             self._host.count("queue_state_rebuilds")
 

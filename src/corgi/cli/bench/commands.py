@@ -7,11 +7,13 @@ from typing import Any, Literal
 from cyclopts import App
 
 from corgi.cli.bench.common import (
+    ONCE,
     Cluster,
     Durability,
     Folder,
     Partitions,
     Repeat,
+    Runs,
     Size,
     check_integrity,
     check_repeat,
@@ -76,10 +78,7 @@ def throughput(
     via: Literal["publish_many", "publish_nowait", "publish"] = "publish_many",
     tasks: int = 1,
     partitions: Partitions = 8,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure publish throughput from one process, with quorum acknowledgements.
 
@@ -110,7 +109,7 @@ def throughput(
     options = ThroughputOptions(size=size, records=records, via=via, tasks=tasks, partitions=partitions)
     options.check()
     shown = {"size": size, "records": records, "via": via, "tasks": tasks, "partitions": partitions}
-    return report("throughput", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("throughput", shown, lambda target: measure(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -120,10 +119,7 @@ def publish(
     records: int = 3_000,
     partitions: Partitions = 8,
     durability: Durability = "fsync",
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure the latency of one awaited publish on an idle cluster.
 
@@ -141,7 +137,7 @@ def publish(
     options = PublishOptions(size=size, records=records, partitions=partitions, durability=durability)
     options.check()
     shown = {"size": size, "records": records, "partitions": partitions, "durability": durability}
-    return report("publish", shown, lambda target: publish_latency(target, options), repeat, cluster, dir, output)
+    return report("publish", shown, lambda target: publish_latency(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -150,10 +146,7 @@ def requests(
     size: Size = 100,
     requests: int = 50_000,
     connections: int = 100,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure a leader's rate of single-message requests, and CPU time per request.
 
@@ -175,7 +168,7 @@ def requests(
     options = RequestsOptions(size=size, requests=requests, connections=connections)
     options.check()
     shown = {"size": size, "requests": requests, "connections": connections}
-    return report("requests", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("requests", shown, lambda target: measure(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -186,10 +179,7 @@ def echo(
     size: Size = 100,
     partitions: Partitions = 8,
     durability: Durability = "fsync",
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure end-to-end latency to a consumer in another process.
 
@@ -213,7 +203,7 @@ def echo(
     options = EchoOptions(rate=rate, records=records, size=size, partitions=partitions, durability=durability)
     options.check()
     shown = {"rate": rate, "records": records, "size": size, "partitions": partitions, "durability": durability}
-    return report("echo", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("echo", shown, lambda target: measure(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -254,7 +244,8 @@ def slow(
     options = SlowOptions(rate=rate, records=records, size=size, factor=factor, pairs=pairs)
     options.check()
     shown = {"rate": rate, "records": records, "size": size, "factor": factor}
-    return report("slow", shown, lambda target: slow_beside_fast(target, options), 1, cluster, dir, output)
+    how = Runs(cluster=cluster, dir=dir, output=output)
+    return report("slow", shown, lambda target: slow_beside_fast(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -307,7 +298,7 @@ def failover(
     options.check()
     shown = {"rate": rate, "partitions": partitions, "suspicion_ms": suspicion_ms, "before_s": before, "after_s": after}
     work = lambda target: measure(target, options)  # noqa: E731 - as in the other commands
-    return report("failover", shown, work, repeat, None, dir, output, suspicion_ms=suspicion_ms)
+    return report("failover", shown, work, Runs(repeat=repeat, dir=dir, output=output), suspicion_ms=suspicion_ms)
 
 
 @app.command(help_epilogue="")
@@ -414,4 +405,4 @@ def memory(
     options = MemoryOptions(records=records, size=size, partitions=partitions)
     options.check()
     shown = {"records": records, "size": size, "partitions": partitions}
-    return report("memory", shown, lambda target: measure(target, options), repeat, None, dir, output)
+    return report("memory", shown, lambda target: measure(target, options), Runs(repeat=repeat, dir=dir, output=output))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
@@ -12,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import endpoint_of, run
 from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -32,6 +33,20 @@ Chart = Annotated[Path | None, Parameter(show_default=False, help="Write an SVG 
 Partitions = Annotated[int, Parameter(help="The topic's partition count.")]
 Durability = Annotated[Literal["fsync", "memory"], Parameter(help="The topic's durability.")]
 Size = Annotated[int, Parameter(help="Message size in bytes. Values are random and incompressible.")]
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class Runs:
+    """How often and where a benchmark runs, and how it reports."""
+
+    repeat: Repeat = 1
+    cluster: Cluster = None
+    dir: Folder = None
+    output: OutputOption = "table"
+
+
+ONCE = Runs()
 
 
 class Figure(NamedTuple):
@@ -118,29 +133,26 @@ def report(
     name: str,
     options: dict[str, Any],
     measure: Callable[[Target], Coroutine[Any, Any, dict[str, Any]]],
-    repeat: int,
-    cluster: str | None,
-    folder: Path | None,
-    output: str,
+    how: Runs,
     *,
     suspicion_ms: int = 150,
 ) -> int:
-    """Run a benchmark ``repeat`` times on one cluster and print the result."""
+    """Run a benchmark on one cluster and print the result."""
     from corgi.lab.bench.target import TargetOptions, median_of, target
 
-    check_repeat(repeat)
-    where = TargetOptions(_given(cluster), folder, suspicion_ms=suspicion_ms)
+    check_repeat(how.repeat)
+    where = TargetOptions(_given(how.cluster), how.dir, suspicion_ms=suspicion_ms)
     runs: list[dict[str, Any]] = []
     with target(where) as cluster_under_test:
         described = cluster_under_test.describe()
         if described.get("file_system") in ("tmpfs", "ramfs"):
             say("warning: the data folder is in memory, so the results exclude disk time; use --dir")
-        for number in range(repeat):
+        for number in range(how.repeat):
             runs.append(run(measure(cluster_under_test)))
-            if repeat > 1:
-                say(f"run {number + 1} of {repeat} is done")
+            if how.repeat > 1:
+                say(f"run {number + 1} of {how.repeat} is done")
     median = median_of(runs)
-    if output == "json":
+    if how.output == "json":
         document = {"bench": name, "options": options, "target": described, "runs": runs, "median": median}
         print_json(document)
     else:

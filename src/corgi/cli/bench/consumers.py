@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.cli.bench.common import Cluster, Folder, Partitions, Repeat, Size, report
-from corgi.cli.output import OutputOption
+from corgi.cli.bench.common import ONCE, Partitions, Runs, Size, report
 
 
 def backlog(
@@ -15,10 +14,7 @@ def backlog(
     blocked: float = 0.0,
     rate: float = 1_000.0,
     pairs: int = 3,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure how fast one process consumes stored messages.
 
@@ -65,7 +61,7 @@ def backlog(
     if blocked:
         shown |= {"blocked_s": blocked, "rate": rate, "pairs": pairs}
     work = blocked_key if blocked else measure
-    return report("backlog", shown, lambda target: work(target, options), repeat, cluster, dir, output)
+    return report("backlog", shown, lambda target: work(target, options), how)
 
 
 def rebalance(
@@ -75,10 +71,7 @@ def rebalance(
     partitions: Partitions = 100,
     rate: float = 10.0,
     step: int = 5,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure the pauses caused by members joining and leaving a consumer group.
 
@@ -113,4 +106,4 @@ def rebalance(
     options = RebalanceOptions(members, processes, partitions, rate, step)
     options.check()
     shown = {"members": members, "processes": processes, "partitions": partitions, "rate": rate, "step": step}
-    return report("rebalance", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("rebalance", shown, lambda target: measure(target, options), how)

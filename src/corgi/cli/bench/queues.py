@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.cli.bench.common import Cluster, Folder, Partitions, Repeat, Size, report
+from corgi.cli.bench.common import ONCE, Folder, Partitions, Repeat, Runs, Size, report
 from corgi.cli.output import OutputOption
 
 
@@ -13,10 +13,7 @@ def queues(
     partitions: Partitions = 8,
     failing: int = 1_000,
     star: int = 100_000,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure a topic with very many queues.
 
@@ -49,7 +46,7 @@ def queues(
     options = QueuesOptions(queues=queues, size=size, partitions=partitions, failing=failing, star=star)
     options.check()
     shown = {"queues": queues, "size": size, "partitions": partitions, "failing": failing, "star": star}
-    return report("queues", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("queues", shown, lambda target: measure(target, options), how)
 
 
 def delays(
@@ -59,10 +56,7 @@ def delays(
     ahead: float = 15.0,
     kill: bool = False,
     partitions: Partitions = 8,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure how late delayed messages reach a consumer.
 
@@ -88,7 +82,7 @@ def delays(
     options = DelaysOptions(timers=timers, rate=rate, ahead_s=ahead, partitions=partitions, kill=kill)
     options.check()
     shown = {"timers": timers, "rate": rate, "ahead": ahead, "kill": kill, "partitions": partitions}
-    return report("delays", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("delays", shown, lambda target: measure(target, options), how)
 
 
 def queue_isolation(
@@ -130,4 +124,5 @@ def queue_isolation(
     options = IsolationOptions(tuple(part or ()), backlog, readers, busy)
     options.check()
     shown = {"backlog": backlog, "readers": readers, "busy": busy}
-    return report("queue-isolation", shown, lambda target: measure(target, options), repeat, None, dir, output)
+    how = Runs(repeat=repeat, dir=dir, output=output)
+    return report("queue-isolation", shown, lambda target: measure(target, options), how)

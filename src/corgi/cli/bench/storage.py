@@ -6,7 +6,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from corgi.cli.bench.common import Cluster, Folder, Partitions, Repeat, Size, report
+from corgi.cli.bench.common import ONCE, Folder, Partitions, Repeat, Runs, Size, report
 from corgi.cli.output import OutputOption
 
 
@@ -15,10 +15,7 @@ def timer_list(
     timers: int = 2_000_000,
     partitions: Partitions = 8,
     headers: Annotated[bool, Parameter(negative=())] = False,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure the time to list the next 100 of many pending timers.
 
@@ -45,7 +42,7 @@ def timer_list(
     options = TimerListOptions(timers=timers, partitions=partitions, headers=headers)
     options.check()
     shown = {"timers": timers, "partitions": partitions, "headers": headers}
-    return report("timer-list", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("timer-list", shown, lambda target: measure(target, options), how)
 
 
 def reclaim(
@@ -79,4 +76,5 @@ def reclaim(
     options = ReclaimOptions(messages=messages, size=size, partitions=partitions)
     options.check()
     shown = {"messages": messages, "size": size, "partitions": partitions}
-    return report("reclaim", shown, lambda target: measure(target, options), repeat, None, dir, output)
+    how = Runs(repeat=repeat, dir=dir, output=output)
+    return report("reclaim", shown, lambda target: measure(target, options), how)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.cli.bench.common import Cluster, Folder, Repeat, Size, report
-from corgi.cli.output import OutputOption
+from corgi.cli.bench.common import ONCE, Runs, Size, report
 
 
 def traces(
@@ -12,10 +11,7 @@ def traces(
     settlements: int = 160_000,
     traces: int = 100,
     size: Size = 100,
-    repeat: Repeat = 1,
-    cluster: Cluster = None,
-    dir: Folder = None,
-    output: OutputOption = "table",
+    how: Runs = ONCE,
 ) -> int:
     """Measure how long a trace takes when the history is full.
 
@@ -45,4 +41,4 @@ def traces(
     options = TracesOptions(messages=messages, settlements=settlements, size=size, traces=traces)
     options.check()
     shown = {"messages": messages, "settlements": settlements, "traces": traces, "size": size}
-    return report("traces", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+    return report("traces", shown, lambda target: measure(target, options), how)

@@ -139,13 +139,8 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(TopicRecord).decode
 
 
-def default_anchor(name: str, groups: int) -> int:
-    """Return the default position of a topic's partition 0. The result must be the same in every release."""
-    return crc32c.crc32c(name.encode()) % groups
-
-
 def family_anchor(name: str, groups: int) -> int:
-    """Return an anchor for the same position as ``default_anchor``, which other names are unlikely to share."""
+    """Return an anchor that other names are unlikely to share. Modulo ``groups``, it is the same in every release."""
     return crc32c.crc32c(name.encode()) % (_ANCHOR_END // groups * groups)
 
 

@@ -187,19 +187,6 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
             gc.enable()
 
 
-def run_suite(
-    first: int, count: int, progress: Callable[[Result], None] | None = None, options: Options | None = None
-) -> list[Result]:
-    """Run ``count`` seeds starting at ``first``, and pass each result to ``progress``."""
-    results = []
-    for seed in range(first, first + count):
-        result = run_seed(seed, options)
-        if progress is not None:
-            progress(result)
-        results.append(result)
-    return results
-
-
 def _focused(seed: int, options: Options) -> Options:
     """Fill in the options that a focus determines."""
     if not options.focus:
@@ -232,7 +219,7 @@ class _Run:
         sets = sets_wanted(self.world, options.sets) and shape.nodes != 1
         available = available_wanted(self.world, options.available)
         self.backups = backups_wanted(self.world, options.backups)
-        if queues or sets or available or self.backups:  # they need the newest feature level
+        if queues or sets or available or self.backups:  # they use the newest rules
             shape = replace(shape, rise_after_s=0.0)
         spread = sets and options.operator and self.world.stream("spread").random() < SPREAD_SHARE
         if spread:

@@ -12,7 +12,6 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 
-from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import decode_batch
 from corgi.client.admin.topics import Topics
@@ -20,7 +19,7 @@ from corgi.client.consume.replay import replay
 from corgi.client.core.batch import Outcome
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine
-from corgi.lab.sim.clients.queue_context import REFUSED, RETRY_S
+from corgi.lab.sim.clients.queue_context import repeat
 from corgi.lab.sim.world import WALL_AT_ZERO_MS, World
 from corgi.wire.messages import Produce
 from corgi.wire.spool_messages import Spool
@@ -158,16 +157,8 @@ class AvailableTopic:
                 self._context.violate("stuck", f"{machine.name} cannot publish after healing: {outcome.error}")
 
     async def _create(self, machine: Machine) -> None:
-        topics = Topics(machine.shell)
-        while True:
-            try:
-                await topics.create(TOPIC, partitions=PARTITIONS, exist_ok=True, availability="available")
-            except CorgiError as error:
-                if not error.retryable and error.code not in REFUSED and error.code != "outcome-unknown":
-                    raise
-                await asyncio.sleep(RETRY_S)
-            else:
-                return
+        create = Topics(machine.shell).create
+        await repeat(lambda: create(TOPIC, partitions=PARTITIONS, exist_ok=True, availability="available"))
 
     # ---- the check
 

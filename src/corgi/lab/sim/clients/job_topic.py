@@ -10,11 +10,11 @@ At the end, the operator cancels the running job of an ordered key, and the pref
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.broker.queues import led_partitions
@@ -27,7 +27,7 @@ from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.publish.publishing import Publisher
 from corgi.lab.sim.clients.machines import Machine, Program
-from corgi.lab.sim.clients.queue_context import REFUSED, RETRY_S, QueueContext
+from corgi.lab.sim.clients.queue_context import RETRY_S, QueueContext, repeat
 from corgi.lab.sim.clients.queue_workers import ENDS
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_messages import ControlQueues, ControlQueuesReply, WorkReply
@@ -43,8 +43,6 @@ POLLS_MAX = 50  # for the worker to attach, and to start a job
 QUEUES = 4  # one for each combination of key and priority that is published
 CROWDED_MAX = 1_000  # no node of a run has more ready queues
 _LONG_AGO = datetime(1971, 1, 1, tzinfo=UTC)
-
-T = TypeVar("T")
 
 
 class JobTopic:
@@ -67,15 +65,15 @@ class JobTopic:
     async def run(self, machine: Machine) -> None:
         machine.asked, machine.saw = self._count_control, self._count_control_reply
         queues, publish = Queues(machine.shell), partial(self._publish, Publisher(machine.shell))
-        await _repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
-        await _repeat(lambda: Groups(machine.shell, Topics(machine.shell)).create(GROUP, TOPIC))
+        await repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
+        await repeat(lambda: Groups(machine.shell, Topics(machine.shell)).create(GROUP, TOPIC))
         self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
-        await _repeat(lambda: queues.purge_all(TOPIC, group=GROUP, delayed=False))
+        await repeat(lambda: queues.purge_all(TOPIC, group=GROUP, delayed=False))
         limits: Any = {"rate": f"{PER_SECOND}/s", "concurrency": CONCURRENCY, "key_concurrency": KEY_CONCURRENCY}
         limits["key_rate"] = f"{1 / KEY_INTERVAL_S}/s"
-        await _repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
+        await repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
         for key in (None, PAUSED):
-            await _repeat(partial(queues.pause, TOPIC, group=GROUP, key=key))
+            await repeat(partial(queues.pause, TOPIC, group=GROUP, key=key))
         self._forbidden |= dict.fromkeys(await publish(2, expires=_LONG_AGO), "job-expired")
         for count, key, priority in ((8, None, 0), (6, TENANT, 0), (1, PAUSED, 1), (2, None, 2)):
             self._waiting.update(await publish(count, key=key, priority=priority))
@@ -88,10 +86,10 @@ class JobTopic:
                 await asyncio.sleep(RETRY_S)
             await asyncio.sleep(JOB_S / 2)
             self._resumed_at[key] = self._world.now
-            await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
-        while (left := await _repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
+            await repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
+        while (left := await repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
             for key in (None, PAUSED):  # a delayed copy of a request may have paused it again
-                await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
+                await repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)
         await self._cancel(machine, queues)
         worker.ask_to_stop()
@@ -105,18 +103,18 @@ class JobTopic:
     async def _cancel(self, machine: Machine, queues: Queues) -> None:
         """Cancel two of three jobs of a key, and wait until the group has settled the third."""
         limits: Any = dict.fromkeys(("rate", "key_rate", "concurrency", "key_concurrency"))
-        await _repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
-        await _repeat(partial(queues.pause, TOPIC, group=GROUP, key=STEERED))  # so that they are prefetched together
+        await repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
+        await repeat(partial(queues.pause, TOPIC, group=GROUP, key=STEERED))  # so that they are prefetched together
         publish = partial(Publisher(machine.shell).publish, TOPIC, b"", key=STEERED, timestamp=0)
-        offsets = [(await _repeat(publish)).offset for _ in range(3)]
+        offsets = [(await repeat(publish)).offset for _ in range(3)]
         for _ in range(POLLS_MAX):
-            await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=STEERED))
+            await repeat(partial(queues.resume, TOPIC, group=GROUP, key=STEERED))
             if self._steered:
                 break
             await asyncio.sleep(RETRY_S)
         for offset in reversed(offsets[:2]):
             try:
-                result = await _repeat(partial(Jobs(machine.shell).cancel, f"{TOPIC}/0@{offset}", group=GROUP))
+                result = await repeat(partial(Jobs(machine.shell).cancel, f"{TOPIC}/0@{offset}", group=GROUP))
             except CorgiError as error:
                 if error.code != "job-over":
                     raise
@@ -126,9 +124,9 @@ class JobTopic:
             self._topic.context.tally.judge("job-cancelled")
             if offset in self._steered and not (result.started or self._interrupted):
                 self._topic.context.violate("job-cancelled", f"job {offset} had started, but the answer was {result}")
-        while (left := await _repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
+        while (left := await repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
             for key in (None, STEERED):
-                await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
+                await repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)
 
     def _count_control(self, message: WireMessage) -> None:
@@ -156,7 +154,7 @@ class JobTopic:
 
     async def _check_counts(self, queues: Queues) -> None:
         """No worker has started, so every stored job is ready unless it was purged."""
-        stats = await _repeat(lambda: queues.stats(TOPIC, group=GROUP))
+        stats = await repeat(lambda: queues.stats(TOPIC, group=GROUP))
         at_most = self._published - list(self._forbidden.values()).count("job-purged")
         self._topic.context.tally.judge("job-counts")
         if not len(self._waiting) <= stats.ready <= at_most or stats.running or stats.retrying:
@@ -174,7 +172,7 @@ class JobTopic:
             await publisher.publish(TOPIC, value, timestamp=0, **options)
             return value
 
-        return list(await asyncio.gather(*[_repeat(one) for _ in range(count)]))
+        return list(await asyncio.gather(*[repeat(one) for _ in range(count)]))
 
     async def _work(self, machine: Machine) -> None:
         machine.saw = self._count_answer
@@ -236,14 +234,3 @@ def _scan_may_pause() -> bool:
     Priorities order only the queues that the scan has admitted, and it pauses while the node has too many ready.
     """
     return scanner.READY_MIN < QUEUES and led_partitions.READY_QUEUES_MAX <= CROWDED_MAX
-
-
-async def _repeat(call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a call until it succeeds."""
-    while True:
-        try:
-            return await call()
-        except CorgiError as error:
-            if not error.retryable and error.code not in (*REFUSED, "outcome-unknown", "unknown-topic"):
-                raise
-            await asyncio.sleep(RETRY_S)

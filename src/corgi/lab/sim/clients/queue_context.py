@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 from math import inf
+from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -28,7 +30,7 @@ SHARE_GROUP = "shares"
 KEYS = 40
 ATTEMPTS = 3
 RETRY_S = 0.2
-REFUSED = frozenset({"unsettled", "unsupported-version"})  # until the cluster has the feature level for queues
+T = TypeVar("T")
 
 
 class QueueContext:
@@ -84,18 +86,8 @@ class QueueContext:
             self.delayed.id = topic
 
     async def _create(self, machine: Machine, name: str, beside: str, settings: TopicSettings) -> TopicId:
-        topics = Topics(machine.shell)
-        while True:
-            try:
-                found = await topics.create(
-                    name, partitions=self.partitions, colocate_with=beside, exist_ok=True, **settings
-                )
-            except CorgiError as error:
-                if not error.retryable and error.code not in (*REFUSED, "outcome-unknown", "unknown-topic"):
-                    raise
-                await asyncio.sleep(RETRY_S)
-            else:
-                return TopicId(found.id)
+        create = partial(Topics(machine.shell).create, name, partitions=self.partitions, colocate_with=beside)
+        return TopicId((await repeat(partial(create, exist_ok=True, **settings))).id)
 
     # ---- the state of the nodes
 
@@ -131,3 +123,14 @@ class QueueContext:
     def _processes(self) -> list[Process]:
         cluster = self.context.connections.cluster
         return [process for node in cluster.members if (process := cluster.process_of(node)) is not None]
+
+
+async def repeat(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until it succeeds. Its topic may be created meanwhile."""
+    while True:
+        try:
+            return await call()
+        except CorgiError as error:
+            if not error.retryable and error.code not in ("outcome-unknown", "unknown-topic"):
+                raise
+            await asyncio.sleep(RETRY_S)

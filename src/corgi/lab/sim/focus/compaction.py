@@ -68,7 +68,7 @@ class Compaction(Scenario):
 
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
-        """Reach the newest feature level at once, after the first passes, or never."""
+        """Compact whatever can be removed, in one Paxos group."""
         return replace(drawn, groups=1, clock_skew=False, compaction_bytes_min=1)
 
     def start(self) -> None:

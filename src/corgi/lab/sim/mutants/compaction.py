@@ -6,27 +6,14 @@ from collections.abc import Callable
 from typing import Any
 
 from corgi.base.ids import Offset
-from corgi.base.levels import NEWEST, Level
 from corgi.broker.topics import compaction as driver
 from corgi.broker.topics import retention, time_lookups
-from corgi.core.state import compaction, rules
-from corgi.core.state.index import PartitionLog
+from corgi.core.state import compaction
 from corgi.core.state.partition_transactions import PartitionTransactions
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options
 
 Patch = tuple[object, str, Callable[..., Any]]
-
-
-def expire_tombstones_at_any_level() -> Patch:
-    def due(log: PartitionLog, log_time_ms: int, _level: Level) -> Offset:
-        return compaction.horizon_due(log, log_time_ms, NEWEST)
-
-    return driver, "horizon_due", due
-
-
-def trust_earlier_passes() -> Patch:
-    return rules, "restart_incomplete", lambda _state: None
 
 
 def skip_the_first_batch() -> Patch:
@@ -83,20 +70,6 @@ COMPACTION = Options(focus="compaction")
 TABLE = ("deleted-key-back", "lost-key")
 
 COMPACTION_MUTANTS: dict[str, Mutant] = {
-    "tombstone-before-transaction": Mutant(
-        "a tombstone stays while transactional records are not compacted",
-        (expire_tombstones_at_any_level,),
-        ("deleted-key-back",),
-        rate=0.13,
-        options=COMPACTION,
-    ),
-    "old-passes-trusted": Mutant(
-        "compaction starts again when it begins to cover transactions",
-        (trust_earlier_passes,),
-        (*TABLE, "aborted-range", "not-compacted"),
-        rate=0.2,
-        options=COMPACTION,
-    ),
     "trimmed-batch-skipped": Mutant(
         "a batch that begins below the log start is compacted",
         (skip_the_first_batch,),
