@@ -29,6 +29,7 @@ PLACEMENTS = pytest.mark.parametrize("together", [True, False], ids=["together",
 
 async def connect(cluster, *, queues=True, **settings):
     """Return a client of a cluster with small disks, whose topic "jobs" holds JOBS."""
+    await asyncio.sleep(1)  # for the first writes of the new cluster
     for computer in cluster.nodes.computers.values():
         computer.disk.segments_max = 2  # without a spare, so that the reserve can be spent
     mq = await corgi.connect(cluster.servers, publish_timeout="2s", request_timeout="6s")
@@ -266,6 +267,8 @@ async def test_name_of_a_retry_topic_gives_no_access_to_the_reserve(virtual_clus
 # -- timers ------------------------------------------------------------------------------------------------------------
 
 
+# In smaller segments, the values in flight can use up the part of the reserve that due timers get.
+@pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=1024 * KIB, snapshot_segments=1)
 async def test_accepted_messages_are_published(virtual_cluster):
     mq = await connect(virtual_cluster)
     await mq.publish("jobs", b"delayed", key="key", delay="30s")

@@ -119,6 +119,7 @@ async def test_status_reports_memory(virtual_cluster, mq: corgi.Corgi, percent: 
 
 
 async def test_estimate_follows_each_use(virtual_cluster, mq: corgi.Corgi) -> None:
+    await asyncio.sleep(1)  # the trace index of a new cluster begins with its first patrol
     before = sizes_of(virtual_cluster)
     await mq.topics.create("t", partitions=1, queues=True)
     await mq.publish("t", b"x", key="a")

@@ -120,7 +120,8 @@ async def test_full_disk_names_an_old_topic_with_small_partitions_first(virtual_
 
 
 @SMALL_DISKS
-async def test_full_disk_names_delayed_messages(virtual_cluster):
+async def test_full_disk_names_delayed_messages(virtual_cluster, monkeypatch):
+    monkeypatch.setattr("corgi.broker.topics.compaction.COMMAND_BYTES", 16 * KIB)  # as small as the segments
     mq = await connect(virtual_cluster)
     await mq.topics.create("later", partitions=1)
     await fill(lambda _: mq.publish("later", JOB, delay="1d"))

@@ -53,6 +53,7 @@ async def test_claim_is_invalid_once_an_entry_since_its_base_is_deleted(mq, virt
     base = after(await journal.open())
     await journal.claim(base, claim("first", 1))
     await mq.topics.alter(TOPIC, retention_ms=60_000)
+    await asyncio.sleep(1)  # before its first check of the date, a node takes the leap for an outage
     virtual_cluster.leap(100)
     await asyncio.sleep(5)
     last = await journal.claim(base, claim("second", 1))

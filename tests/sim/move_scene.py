@@ -28,7 +28,7 @@ class Moves(FullScene):
         self.cluster.start_all()
         self.number = 0
         self.run(0.1)
-        self.until(lambda: self.node(1).membership.levels.gauges()["feature_level"] > 1)
+        self.until(lambda: self.cluster.coverage["incarnations_acquired"] == len(self.cluster.members))
         assert self.create(1, "busy", anchor=BUSY)[0] == errors.OK
         records = {n: NodeRecord(*address_of(n), address_of(n), bytes([n]) * 16) for n in range(1, nodes + 1)}
         if records:

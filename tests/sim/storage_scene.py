@@ -20,7 +20,7 @@ from coroutines import administer
 
 GROUPS = 8
 BUSY = GroupId(3)
-TOPIC = TopicId(16)
+TOPIC = TopicId(17)  # the first record of `__meta` is the incarnation
 WALL_MS = 1_700_000_000_000  # wall-clock time at the start of a simulation
 KEPT = 40  # batches retained when the log start advances
 
@@ -41,10 +41,11 @@ class Scene:
         self.cluster = Cluster(self.world, options)
         self.cluster.start_all()
         self.run(1.0)
+        self.until(lambda: self.cluster.coverage["incarnations_acquired"] == 3)
         replies = self.administer(1, CreateTopic("busy", 1, config or {}, anchor=BUSY))
         self.until(lambda: bool(replies))
         assert replies[0][0] == 0
-        self.until(lambda: self.cluster.coverage["incarnations_acquired"] == 3)  # group 0 is idle from here on
+        self.run(0.2)  # until the partition is open; group 0 is idle from here on
         self.number = 0
 
     def run(self, seconds: float) -> None:

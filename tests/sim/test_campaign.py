@@ -161,7 +161,7 @@ def failed() -> Result:
     """A run that fails because its quorums are too small."""
     mutant = MUTANTS["quorum-minus-one"]
     with mutant.in_force():
-        runs = (run_seed(seed, replace(mutant.options, nodes=3)) for seed in range(1, mutant.seeds + 1))
+        runs = (run_seed(seed, replace(mutant.options, nodes=5)) for seed in range(1, mutant.seeds + 1))
         return next(run for run in runs if [one.name for one in run.violations[:1]] == ["chosen-without-quorum"])
 
 

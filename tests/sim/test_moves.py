@@ -291,7 +291,7 @@ def test_leader_resumes_when_its_successor_dies() -> None:
     heir, replica = leader % 3 + 1, scene.node(leader).groups[BUSY].replica
     scene.call(leader, lambda: replica.handover(heir))
     scene.cluster.kill(heir)
-    scene.run(0.02)
+    scene.run(0.05)  # a third of the suspicion time
     assert replica.proposing
 
 
