@@ -50,7 +50,7 @@ from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
 from corgi.core.state.timeline import UNKNOWN, Timeline
 
-PARTITIONS_PER_LOOK = 500
+PARTITIONS_PER_LOOK = 350  # a check of chunking may share the iteration
 SUBMIT_TIMEOUT_S = 5.0
 SYSTEM_BYTES = 4 * MIB  # bytes retained per partition of an internal topic (group members, transactions, ...)
 HISTORIES = (CHECKPOINTS, GROUPS, TRANSACTIONS)  # the internal topics that grow while consumers work
