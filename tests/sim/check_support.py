@@ -14,7 +14,6 @@ class Scene(Findings):
         self.world = World(1)
         super().__init__(self.world)
         self.time.errors.append((Span(0.0), Error(0.0, 0.0)))
-        self.time.elapsed_from = 0.0
         self.time.working.note(0.0, holds=True)
         self.time.dated.note(0.0, holds=True)
         self.world.now = now

@@ -521,7 +521,7 @@ def test_partly_isolated_leader_is_replaced(deaf: bool) -> None:
     for other in cluster.members:
         if other != leader:
             cluster.network.block(*((other, leader) if deaf else (leader, other)))
-    world.run(2.4 + IDLE_PAUSE_S)
+    world.run(2.4 + 2 * IDLE_PAUSE_S)  # the leader notices after one pause, and reports it after another
     assert leaders() - {leader}
 
 

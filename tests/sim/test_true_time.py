@@ -72,13 +72,6 @@ def test_wrong_majority_excuses_only_messages_of_its_interval() -> None:
     assert scene.tally.excused == {"early": {WRONG_CLOCKS: 1}}
 
 
-def test_durations_follow_the_date_below_their_feature_level() -> None:
-    scene = with_error(Error(0, 3))
-    scene.time.elapsed_from = 12.0
-    assert not scene.time.too_early("lease", Deadline(Kind.DURATION, 11.0, 17.0), 15.0)
-    assert scene.time.too_early("lease", Deadline(Kind.DURATION, 13.0, 17.0), 15.0)
-
-
 @pytest.mark.parametrize("kind", Kind)
 def test_only_working_time_makes_late(kind: Kind) -> None:
     scene, deadline = Scene(), Deadline(kind, 5.0, 7.0)

@@ -38,7 +38,7 @@ from corgi.wire.spool_messages import SpoolReply
 MESSAGE_CHARACTERS_MAX = 1000  # limit on error messages, which may quote client input
 OUTDATED_CLIENT = (  # the remedy is in the message, because hints are not sent
     "this SDK, command or gateway is from a release before 0.9.0, which the node does not serve; "
-    "install the release of the cluster there"
+    "upgrade it to the release of the cluster"
 )
 _VERSIONS_REFUSED = re.compile(r"this node \w+ versions \d+ to (\d{1,9}), the other side \d+ to \d+")
 _REQUESTS = Codec(REQUESTS)
