@@ -89,6 +89,11 @@ class Trio:
         assert not isinstance(result, CorgiError), result
         return bytes(result)
 
+    def has_all_values(self, node: int) -> bool:
+        """A follower outside the quorum applies a message before its value arrives."""
+        slots, stored = self.drivers[node].node.groups[0].slots, self.positions(node)
+        return all(slot in stored for slot in map(Slot, range(1, self.applied(node) + 1)) if slots.count(slot))
+
     def applied(self, node: int) -> int:
         return self.drivers[node].node.groups[0].machine.applied
 
@@ -98,7 +103,7 @@ class Trio:
 
 @asynccontextmanager
 async def trio(path: Path, messages: int, size: int, **changes: int) -> AsyncIterator[Trio]:
-    """Yield three nodes that have all applied ``messages`` messages. ``changes`` overrides node options."""
+    """Yield three nodes that have all applied and stored ``messages`` messages. ``changes`` overrides options."""
     nodes = Trio(path, **changes)
     try:
         await nodes.bootstrap()
@@ -107,6 +112,7 @@ async def trio(path: Path, messages: int, size: int, **changes: int) -> AsyncIte
             for number in range(messages):
                 await mq.publish("t", b"%06d" % number + bytes([number % 256]) * size)
         await eventually(lambda: len({nodes.applied(node) for node in NODES}) == 1)
+        await eventually(lambda: all(nodes.has_all_values(node) for node in NODES))
         yield nodes
     finally:
         await nodes.stop(*nodes.drivers)

@@ -42,6 +42,15 @@ class Jobs(QueueCluster):
     def control(self, **change: Any) -> None:
         self.ask(ControlQueues(TOPIC, 0, "app", ControlChange(**change)))
 
+    def revoking(self, request: Any, room: int, started: tuple[int, ...]) -> Any:
+        """Send a request that revokes messages, and return its reply once the worker has named those that it runs."""
+        operator = Client()
+        self.send(self.leader(), operator, request)
+        answer = Work(2, TOPIC, 0, "app", "worker", room, None, started, 3_600_000, unordered=True, withdrawn=True)
+        self.ask(answer)
+        self.run(0.2)
+        return operator.replies[0]
+
     def retry(self, offset: Any, delay_ms: int) -> None:
         self.ask(SettleMessages(TOPIC, 0, "app", (), ((offset, delay_ms),)))
 
@@ -81,21 +90,6 @@ def test_a_backlog_without_keys_is_one_queue_and_does_not_delay_a_key() -> None:
     dispatch = world.services.led_partitions.partitions[TOPIC, 0].works["app"].dispatch
     assert len(dispatch._queues.unpacked) + dispatch._queues.ready_count < 6
     assert world.ask(FindQueues(TOPIC, 0, "app")).queues == 1
-
-
-@pytest.mark.parametrize("key", [None, b"a"])
-def test_a_worker_of_release_0_2_is_ended_before_it_receives_an_unordered_message(key: bytes | None) -> None:
-    world, old = Jobs(), Client()
-    world.put(1, b"ordered")
-    world.ask(Work(1, TOPIC, 0, "app", "old", 10), client=old)
-    world.ask(SettleMessages(TOPIC, 0, "app", tuple(old.taken)), client=old)
-    if key:
-        world.control(key_concurrency=3)
-    world.put(3, key)
-    assert old.taken == [0]
-    assert old.pushes[-1].error == BY_CODE["unsupported-version"].number
-    world.work(10)
-    assert (world.new(), len(world.settled().tries)) == ([1, 2, 3], 0)
 
 
 def test_idle_workers_share_a_short_backlog() -> None:
@@ -212,7 +206,7 @@ def test_a_paused_key_holds_back_only_its_messages(key_concurrency: int) -> None
     world.control(key_concurrency=key_concurrency)
     world.put(1, b"a")
     world.work(10)
-    world.control(paused=True, key=b"a")
+    world.revoking(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True, key=b"a")), 10, started=(0,))
     world.retry(*world.new(), 0)
     world.put(2, b"a")
     world.put(1, b"b")
@@ -284,7 +278,8 @@ def test_counts_and_purge_work_before_any_worker_and_spare_messages_in_flight(mo
     first = world.purge(timers=True)
     second = world.ask(PurgeQueues(TOPIC, 0, "app", timers=True, before=first.before))
     assert (first.count, first.more, second.count, second.more) == (2, True, 1, False)
-    assert world.purge().count == 6
+    before = world.ask(PurgeQueues(TOPIC, 0, "app", False)).before
+    assert world.revoking(PurgeQueues(TOPIC, 0, "app", False, before), 2, started=(7, 8)).count == 6
     assert (world.left(), world.counts()) == ([7, 8], (0, 2, 0, 0))
     world.put(1, b"a")
     world.done(7, 8)

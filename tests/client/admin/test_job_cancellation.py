@@ -6,13 +6,11 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import msgspec
 import pytest
 from steering_support import G, Worker, fail_over, hang_after_the_write, jobs_in, kinds_of, offsets_in, topic_with
 
 import corgi
 from corgi import Cancellation, Verdict
-from corgi.broker.queues.sessions import WorkerSessions
 from corgi.integration import PollTerms, poll_leases
 from waiting import PATIENCE_S, eventually, eventually_sync
 
@@ -115,20 +113,6 @@ async def test_leader_dies_between_the_write_and_the_reply(mq, name, virtual_clu
     if offset:
         await mq.jobs.cancel(f"{name}/0@0", **G)
     await worker.stop()
-
-
-async def test_job_of_an_older_worker_may_have_started(mq, name, monkeypatch):
-    attach = WorkerSessions._attach
-
-    def as_release_0_4(self, part, client, message, answer):
-        old = msgspec.structs.replace(message, withdrawn=None)
-        attach(self, part, client, old, lambda error, text, *fields: answer(error, text, *fields[:5]))
-
-    monkeypatch.setattr(WorkerSessions, "_attach", as_release_0_4)
-    await topic_with(mq, name, ("a", b"job"), ("a", b"next"))
-    async with mq.receiver(name, reserve=True, **G) as receiver:
-        await receiver.receive()
-        assert await mq.jobs.cancel(f"{name}/0@0", **G) == RUNNING
 
 
 async def test_silent_worker_learns_of_the_cancellation_when_it_resumes(mq, name, virtual_cluster):
