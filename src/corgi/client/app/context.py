@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
-import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar, copy_context
-from functools import lru_cache, partial
+from functools import partial
 from queue import SimpleQueue
-from types import SimpleNamespace
 from typing import (
     Annotated,
     Any,
@@ -23,13 +21,13 @@ from typing import (
     TypeVar,
     TypeVarTuple,
     cast,
-    get_type_hints,
     overload,
 )
 from uuid import uuid4
 
 from corgi.base import flows
 from corgi.base.errors import CorgiError
+from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 from corgi.client.arguments import Duration, Headers, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.threads import future_safe
@@ -46,7 +44,6 @@ A = TypeVarTuple("A")
 V = TypeVar("V")
 R = TypeVar("R")
 Items = Iterable[V | tuple[Key, V] | Message[V]]
-_INFERRED: Any = object()
 _running: set[asyncio.Task[Any]] = set()  # the steps of threads; an event loop refers to its tasks only weakly
 _in_step: ContextVar[str] = ContextVar("corgi_step", default="")
 
@@ -150,7 +147,7 @@ class Context:
     async def step(self, name: str, work: Callable[[*A], Awaitable[R]], *arguments: *A, returns: Any = ...) -> R: ...
     @overload
     async def step(self, name: str, work: Callable[[*A], R], *arguments: *A, returns: Any = ...) -> R: ...
-    async def step(self, name: str, work: Callable[[*A], Any], *arguments: *A, returns: Any = _INFERRED) -> Any:
+    async def step(self, name: str, work: Callable[[*A], Any], *arguments: *A, returns: Any = INFERRED) -> Any:
         """Call `work(*arguments)` and store its value, unless one is stored. An interrupted step runs again.
 
         Args:
@@ -176,7 +173,7 @@ class Context:
             finally:
                 _in_step.reset(marked)
 
-        return await self._step(name, _type_of(name, work, returns), run)
+        return await self._step(name, type_of_step(name, work, returns), run)
 
     async def call(
         self,
@@ -254,7 +251,7 @@ class Context:
         timeout_ms = -1 if timeout is None else _milliseconds(timeout, "the timeout of a wait")
         if (flow := self._flow(name)) is None:
             raise CorgiError("invalid-argument", f"nobody can send {name!r} to a function that was called directly")
-        return cast("R", await flow.wait_for(name, _value_type(Annotated[type_, "JSON"]), timeout_ms))
+        return cast("R", await flow.wait_for(name, value_type(Annotated[type_, "JSON"]), timeout_ms))
 
     async def _step(self, name: str, type_: ValueType, run: Callable[[], Awaitable[Any]]) -> Any:
         flow = self._flow(name)
@@ -285,7 +282,7 @@ class BlockingContext:
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    def step(self, name: str, work: Callable[[*A], R], *arguments: *A, returns: Any = _INFERRED) -> R:
+    def step(self, name: str, work: Callable[[*A], R], *arguments: *A, returns: Any = INFERRED) -> R:
         """Like `Context.step`, for a plain function, which runs in the caller's thread."""
         requests: SimpleQueue[concurrent.futures.Future[_Outcome] | None] = SimpleQueue()
 
@@ -296,7 +293,7 @@ class BlockingContext:
 
         if self._context._attempt is None:
             return work(*arguments)
-        outcome = self._start(self._context._step(name, _type_of(name, work, returns), run_in_caller))
+        outcome = self._start(self._context._step(name, type_of_step(name, work, returns), run_in_caller))
         outcome.add_done_callback(lambda _: requests.put(None))
         if (request := requests.get()) is not None and request.set_running_or_notify_cancel():
             marked = _in_step.set(name)
@@ -408,37 +405,3 @@ def _milliseconds(duration: Duration, subject: str) -> int:
     if duration_ms > DELAY_MS_MAX:
         raise StepError("invalid-argument", f"{subject} can be at most 30 days, not {duration!r}")
     return duration_ms
-
-
-def _type_of(name: str, work: Callable[..., Any], returns: Any) -> ValueType:
-    """Return the type of a step's value. A later attempt has only the stored bytes, so it cannot be inferred."""
-    if returns is not _INFERRED:
-        return _value_type(returns)
-    while isinstance(work, partial):
-        work = work.func
-    function = inspect.unwrap(getattr(work, "__func__", work))
-    annotation = getattr(function, "__annotations__", {}).get("return", _INFERRED)
-    try:
-        if annotation is not _INFERRED:
-            return _value_type(_evaluated(annotation, function.__module__))
-    except NameError:
-        pass
-    hint = "annotate the result of its function with a type of that module, or pass returns=TYPE"
-    raise StepError("invalid-step", f"the type of the step {name!r} is unknown", hint=hint)
-
-
-@lru_cache(maxsize=1024)
-def _evaluated(annotation: Any, module: str) -> Any:
-    """Resolve the names in one annotation. Those of the function's parameters need not exist."""
-    holder = SimpleNamespace(__annotations__={"return": annotation})
-    return get_type_hints(holder, vars(sys.modules[module]) if module in sys.modules else {}, include_extras=True)[
-        "return"
-    ]
-
-
-@lru_cache(maxsize=1024)
-def _value_type(annotation: Any) -> ValueType:
-    try:
-        return ValueType(type(None) if annotation is None else annotation, "the value of a step")
-    except CorgiError as error:
-        raise StepError.of(error) from None
