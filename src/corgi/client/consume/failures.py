@@ -28,6 +28,7 @@ from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, 
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
 from corgi.client.consume.verdicts import Action, Decision
+from corgi.client.hosts import sentry
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
@@ -47,6 +48,7 @@ class FailureHandler:
         dead: Number of messages that were dead-lettered.
         reject_at_leader: Has the leader dead-letter a message with a reason, and returns whether it could.
         postpone_at_leader: Returns a message without counting its attempt. Only topics with queues have this.
+        reports_rejections: Whether Sentry also gets dead letters without an exception. Frameworks report their own.
     """
 
     def __init__(
@@ -58,6 +60,7 @@ class FailureHandler:
         self.dead = 0
         self.reject_at_leader: Callable[[Delivered[Any], str], Awaitable[bool]] | None = None
         self.postpone_at_leader: Callable[[Delivered[Any], Postponed], None] | None = None
+        self.reports_rejections = False
         self._shell = shell
         self._writer = DeadLetterWriter(shell, group)
         self._reporter = FailureReporter(shell, group)
@@ -93,6 +96,8 @@ class FailureHandler:
         reason = reason or error_text(error)
         if error.__traceback__ is not None and not logged:
             self._log_exception(message, error, last=delay_s is None)
+        elif delay_s is None and self.reports_rejections and not logged:
+            sentry.report(message, message.attempt, error)
         if delay_s is None or self._queues:
             reason = Reason.of(reason, traceback_in(reason) or traceback_of(error))
         if delay_s is None:
@@ -110,9 +115,8 @@ class FailureHandler:
     def log_batch_exception(self, messages: Sequence[Delivered[Any]], error: BaseException) -> None:
         """Log one traceback for all the messages that an exception has failed. See ``_log_exception``."""
         is_notable = any(message.attempt == 1 or not self.policy.allows(message.attempt + 1) for message in messages)
-        level = logging.ERROR if is_notable else logging.INFO
         text = "the handler of a batch raised an exception, which fails %s, starting with %s"
-        logger.log(level, text, plural(len(messages), "message"), location(messages[0]), exc_info=error)
+        _log(messages[0], error, text, plural(len(messages), "message"), location(messages[0]), is_notable=is_notable)
 
     def failure_for(self, verdict: Decision, delay_max_s: float) -> Exception:
         """Validate a verdict that ends an attempt without success, and return the exception for ``fail``.
@@ -145,7 +149,7 @@ class FailureHandler:
         if error.__traceback__ is None:
             logger.warning(text, location(message), reason)
         else:
-            logger.error(text, location(message), reason, exc_info=error)
+            _log(message, error, text, location(message), reason, is_notable=True)
         if not self._queues:
             self._reporter.failed(message, message.attempt, reason, None)
 
@@ -209,11 +213,12 @@ class FailureHandler:
         return Postponed(delay_s)
 
     def _log_exception(self, message: Delivered[Any], error: BaseException, *, last: bool) -> None:
-        """Log a traceback. The first and last attempts use the level at which error trackers report it."""
-        level = logging.ERROR if last or message.attempt == 1 else logging.INFO
+        """Log a traceback. Those of the first and last attempts are notable."""
         text = "the handler of %s raised an exception in attempt %d of %d"
         attempts = self.policy_of(message.topic).attempts
-        logger.log(level, text, location(message), message.attempt, attempts, exc_info=error)
+        _log(
+            message, error, text, location(message), message.attempt, attempts, is_notable=last or message.attempt == 1
+        )
 
     def _track(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._shell.loop.create_task(write)
@@ -288,3 +293,13 @@ class FailureHandler:
         self._moves[task] = True
         await asyncio.sleep(backoff.next())
         self._moves[task] = False
+
+
+def _log(message: Delivered[Any], error: BaseException, text: str, *values: object, is_notable: bool) -> None:
+    """Log a handler's exception. A notable one has the level at which error trackers report it, and goes to Sentry."""
+    if not is_notable:
+        logger.info(text, *values, exc_info=error)
+        return
+    sentry.report(message, message.attempt, error)
+    with sentry.muted():
+        logger.error(text, *values, exc_info=error)

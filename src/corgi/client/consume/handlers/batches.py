@@ -27,6 +27,7 @@ from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
 from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Supply
+from corgi.client.hosts import sentry
 from corgi.client.trace_context import follow_trace
 from corgi.client.transport.shell import Shell
 
@@ -111,7 +112,10 @@ class BatchRunner(HandlerRunner):
             async with self._filling:
                 attempt.batch, left_followers = await self._next_batch()
             if attempt.batch:
-                await in_scope(attempt, self._context.copy(), self._attempt_batch(attempt).__await__())
+                handling = self._attempt_batch(attempt)
+                if sentry.is_initialized():
+                    handling = sentry.in_own_scope(handling, attempt.batch[0])
+                await in_scope(attempt, self._context.copy(), handling.__await__())
             if left_followers:
                 self._due_at = -inf  # they have waited already
             if task.cancelling():

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import nullcontext
@@ -36,6 +37,7 @@ from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, Hand
 from corgi.client.consume.lookups import in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
+from corgi.client.hosts import django_connections, sentry
 from corgi.client.messages import Message
 from corgi.client.trace_context import current_trace, follow
 from corgi.client.transport.shell import Shell
@@ -119,6 +121,7 @@ class HandlerRunner:
         self._loop = shell.loop
         self._options = options
         self._failures = failures
+        failures.reports_rejections = options.supervised is not None
         self._decode = decode
         self._at_most_once = options.semantics == "at_most_once"
         self._exactly_once = options.semantics == "exactly_once"
@@ -126,6 +129,7 @@ class HandlerRunner:
         self._passes_results = False
         self._plain_await = False  # the common case: a coroutine function of one argument, without a timeout
         self._threads: HandlerThreads | None = None
+        self._django: django_connections.SharedThread | None = None
         self._supervised = options.supervised if SupervisedRun.supervision else None
         self._report = self._supervised.job_reporter if self._supervised else None
         self._clock = shell.precise_time
@@ -221,11 +225,14 @@ class HandlerRunner:
         self._context.run(in_handler.set, True)
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
+        if options.supervised is not None and django_connections.is_configured():
+            self._django = django_connections.SharedThread()
         if callable(handler):
             self._handler = future_safe(handler) if options.threads else handler
             self._passes_results = self._exactly_once and takes_results(handler)
+            has_host = self._django is not None or sentry.is_initialized()
             self._plain_await = inspect.iscoroutinefunction(handler) and not (
-                self._passes_results or options.handler_timeout_s or self._report
+                self._passes_results or options.handler_timeout_s or self._report or has_host
             )
         else:
             self._topic_handlers = handler
@@ -343,7 +350,10 @@ class HandlerRunner:
         return future
 
     def _attempt(self, attempt: Attempt, message: Delivered[Any]) -> Awaitable[None]:
-        return in_scope(attempt, self._context.copy(), self._handle(attempt, message).__await__())
+        handling = self._handle(attempt, message)
+        if "sentry_sdk" in sys.modules and sentry.is_initialized():
+            handling = sentry.in_own_scope(handling, message)
+        return in_scope(attempt, self._context.copy(), handling.__await__())
 
     async def _handle(self, attempt: Attempt, message: Delivered[Any]) -> None:
         """Call the handler once and settle the message."""
@@ -516,7 +526,7 @@ class HandlerRunner:
             call = partial(handler, attempt, copy, self._threads)
         else:
             call = partial(self._invoke, attempt, copy, (results,) if self._passes_results else ())
-        if self._threads is None and self._report is None and not attempt.timeout_s:
+        if self._threads is None and self._report is None and self._django is None and not attempt.timeout_s:
             return call()
         return self._within_limits(attempt, call)
 
@@ -524,6 +534,8 @@ class HandlerRunner:
         """Wait for a thread, and then make the call within the timeout and report it."""
         if self._threads is not None:
             await self._threads.wait_for_thread()
+        if self._django is not None:
+            await self._django.check(is_retry=attempt.messages[0].attempt > 1)
         if self._report is None and not attempt.timeout_s:
             return await call()
         with nullcontext() if self._report is None else JobReport(self._report, attempt, self._clock):

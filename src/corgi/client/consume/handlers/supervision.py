@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Protocol, Self
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.threads import DaemonPool
+from corgi.client.consume.handlers.threads import DaemonPool, HandlerPool
 from corgi.client.consume.retry_policy import Postponed, Rejected
 
 LATE_START_S = 1.0  # delays a run during a stop, where it returns at once, so that a loop around it cannot spin
@@ -122,4 +122,4 @@ def _outcome(job: Delivered[Any], error: BaseException | None) -> str:
 
 def handler_pool(size: int, name: str) -> ThreadPoolExecutor:
     """Return an executor for handlers. Under ``corgi worker``, the process exits without waiting for them."""
-    return (ThreadPoolExecutor if SupervisedRun.supervision is None else DaemonPool)(size, name)
+    return (HandlerPool if SupervisedRun.supervision is None else DaemonPool)(size, name)

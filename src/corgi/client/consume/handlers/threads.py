@@ -18,7 +18,9 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from queue import SimpleQueue
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ClassVar, ParamSpec, TypeVar
+
+from corgi.client.hosts.django_connections import as_request
 
 logger = logging.getLogger("corgi.client")
 THREADS_MAX = 512  # handlers that run at once
@@ -75,11 +77,23 @@ class _Call(Future[Any]):
                 self.set_exception(error)
 
 
+class HandlerPool(ThreadPoolExecutor):
+    """An executor for an application's code."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        return super().submit(as_request(function), *args, **kwargs)
+
+
 class DaemonPool(ThreadPoolExecutor):
     """An executor whose abandoned calls delay neither ``shutdown`` nor the interpreter's exit.
 
     It uses none of its base class, which asyncio requires of a default executor.
+
+    Attributes:
+        start_greenlet: Starts a call in a greenlet of the main thread. A worker sets this under gevent.
     """
+
+    start_greenlet: ClassVar[Callable[[Callable[[], None]], None] | None] = None
 
     def __init__(self, size: int, name: str) -> None:
         self._size = size
@@ -89,13 +103,14 @@ class DaemonPool(ThreadPoolExecutor):
         self._waiting: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        if self._started <= len(self._calls) and self._started < self._size:
+        start_greenlet = DaemonPool.start_greenlet
+        if start_greenlet is None and self._started <= len(self._calls) and self._started < self._size:
             threading.Thread(target=self._serve, name=f"{self._name}_{self._started}", daemon=True).start()
             self._started += 1
         call = _Call()
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
-        self._waiting.put(partial(call.run, partial(function, *args, **kwargs)))
+        (start_greenlet or self._waiting.put)(partial(call.run, partial(as_request(function), *args, **kwargs)))
         return call
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -191,7 +206,7 @@ class HandlerThreads:
 
     async def call(self, timeout: asyncio.Timeout | None, handler: Callable[..., Any], *arguments: object) -> Any:
         """Run a ``future_safe`` handler in the caller's context, which carries the message's trace."""
-        job = _Job(self._loop.create_future(), handler, arguments)
+        job = _Job(self._loop.create_future(), as_request(handler), arguments)
         self._waiting.append(job)
         self._busy += 1
         try:
