@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager
 from functools import update_wrapper
@@ -81,6 +82,12 @@ class Function(Callee[*A, R]):
 
     def __repr__(self) -> str:
         return f"<corgi.Function {self.topic}>"
+
+    def __reduce__(self) -> str:
+        """Pickle it by name, like any function, so that a process pool can call it."""
+        names = vars(sys.modules[self.__module__]) if self.__module__ in sys.modules else {}
+        own_name: str = getattr(self, "__qualname__", self.topic)
+        return next((name for name, value in names.copy().items() if value is self), own_name)
 
     async def submit(self, *argument: *A, **options: Unpack[SubmitOptions]) -> SubmittedJob[R]:
         """Store a job, and return its handle. The options are those of `Corgi.submit`.

@@ -14,6 +14,7 @@ from typing import ClassVar
 
 from corgi.client.blocking import green
 from corgi.client.blocking.calls import Calls, ThreadWaiter
+from corgi.client.blocking.limits import CLOSING, Limit
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.corgi import Connecting, Corgi, connect, options_of, remember_nodes
 from corgi.client.lazy_client import LazyClient
@@ -24,11 +25,11 @@ class _BorrowedLoop(LoopThread):
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.calls = Calls(self.loop, ThreadWaiter, "invalid-argument")
+        self.calls = Calls(self.loop, green.GreenletWaiter if green.uses_gevent() else ThreadWaiter, "invalid-argument")
         self.calls.begin()
 
 
-class _GreenLoop(LoopThread):
+class GreenLoop(LoopThread):
     """An event loop in a thread of the operating system, although gevent has replaced threads."""
 
     def __init__(self) -> None:
@@ -43,6 +44,10 @@ class _GreenLoop(LoopThread):
         finally:
             started.wake()
         self._run()
+
+    def close(self, limit: Limit = CLOSING) -> None:
+        self.stop()
+        self.calls.wait_for_end(limit)
 
 
 class _Clients:
@@ -97,7 +102,7 @@ class Link:
         threads = self._own().thread
         if not threads:
             options = options_of(self._connecting())
-            started = _GreenLoop() if green.uses_gevent() else LoopThread()
+            started = GreenLoop() if green.uses_gevent() else LoopThread()
             started.calls.options = options
             if threads.setdefault(None, started) is not started:
                 started.stop()

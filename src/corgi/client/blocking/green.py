@@ -12,6 +12,7 @@ import importlib.util
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from corgi.base.errors import CorgiError
@@ -32,6 +33,12 @@ def start_thread(run: Callable[[], None], *, green: bool) -> None:
         sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
     else:
         threading.Thread(target=run, name="corgi-client", daemon=True).start()
+
+
+def greenlet_starter() -> Callable[[Callable[[], None]], None]:
+    """Return a function with which any thread can start a greenlet in the calling thread."""
+    gevent = importlib.import_module("gevent")
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
 
 
 def new_event_loop(*, green: bool) -> asyncio.AbstractEventLoop:

@@ -9,10 +9,14 @@ that both work while the application blocks. A stop has these steps:
    threads have until the stop's deadline, or ``EXIT_S`` if they may be working on a job that has been returned.
 
 The application may replace the handler of SIGTERM, so a stop does not depend on it.
+
+Importing the application may apply gevent's patches. Its plain functions then run in greenlets of the main thread,
+where they can share its sockets, and the event loop gets a thread of its own (``blocking/green``).
 """
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import contextlib
 import fcntl
@@ -21,7 +25,6 @@ import io
 import logging
 import os
 import resource
-import select
 import signal
 import sys
 import threading
@@ -29,13 +32,16 @@ import time
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from select import PIPE_BUF, select  # the original, which gevent may replace later
 
 import msgspec
 
 from corgi.base.errors import Code, CorgiError
 from corgi.base.exit_codes import Exit
 from corgi.client.app.app import App
+from corgi.client.app.link import GreenLoop
 from corgi.client.blocking import corgi as blocking
+from corgi.client.blocking import green
 from corgi.client.blocking.limits import UNLIMITED
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.handlers.supervision import SupervisedRun
@@ -78,6 +84,7 @@ class Process:
         self._pings: dict[asyncio.AbstractEventLoop, float] = {}  # when each unanswered one was sent
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started_at = time.monotonic()
+        self._main_thread = threading.get_ident()  # gevent replaces this with a greenlet's address
         self._reporting = threading.Lock()  # so that an older report cannot follow the last one
         self._has_returned = False
         self._is_stopping = False
@@ -89,7 +96,7 @@ class Process:
         """Call the function, and return the exit code."""
         code = Exit.FAILURE
         SupervisedRun.supervision = self._runs
-        threading.Thread(target=self._watch, name="corgi-worker", daemon=True).start()
+        _thread.start_new_thread(self._watch, ())  # gevent cannot patch while `threading` knows of a second thread
         try:
             self._settings = selected_settings(self._plan.cluster, self._plan.connection, checks_hosts=False)
             found = find(self._plan.function)
@@ -97,7 +104,7 @@ class Process:
             if isinstance(found, App) and not (self._plan.cluster or self._plan.connection):
                 self._connecting = found._connection
             self._handle_signals()
-            code = asyncio.run(self._call_async(function)) if is_async(function) else self._call_plain(function)
+            code = self._call(function)
         except CorgiError as error:
             self._mistake = (error.code, error.message.encode(errors="backslashreplace").decode(), error.hint)
         except (asyncio.CancelledError, KeyboardInterrupt):  # stopped before it had connected
@@ -106,6 +113,23 @@ class Process:
         if self._mq is None:
             self._exit_within(EXIT_S)
         return code
+
+    def _call(self, function: Function) -> Exit:
+        if not green.uses_gevent():
+            if is_async(function):
+                return asyncio.run(self._call_async(function))
+            return self._call_plain(function, LoopThread())
+        DaemonPool.start_greenlet = green.greenlet_starter()
+        if is_async(function):
+            with contextlib.closing(GreenLoop()) as thread:
+                return thread.call(partial(self._call_beside_greenlets, function), UNLIMITED)
+        return self._call_plain(function, GreenLoop())
+
+    async def _call_beside_greenlets(self, function: Function) -> Exit:
+        try:
+            return await self._call_async(function)
+        except asyncio.CancelledError:  # stopped before it had connected
+            return Exit.OK
 
     async def _call_async(self, function: Function) -> Exit:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -121,9 +145,8 @@ class Process:
         await self._close(mq)
         return code
 
-    def _call_plain(self, function: Function) -> Exit:
+    def _call_plain(self, function: Function, thread: LoopThread) -> Exit:
         self._interrupt = _raise_interrupt
-        thread = LoopThread()
         mq = thread.call(self._connect)
         try:
             if inspect.iscoroutine(returned := function(blocking.Corgi(thread, mq))):
@@ -217,9 +240,9 @@ class Process:
     # The second thread
 
     def _watch(self) -> None:
-        while self._lifeline not in (ready := select.select([self._lifeline, self._requests], [], [], REPORT_S)[0]):
+        while self._lifeline not in (ready := select([self._lifeline, self._requests], [], [], REPORT_S)[0]):
             if ready:
-                self._stop(os.read(self._requests, select.PIPE_BUF).decode())
+                self._stop(os.read(self._requests, PIPE_BUF).decode())
                 os.kill(os.getpid(), signal.SIGTERM)  # for the application's own handler, or to end an import
             now = time.monotonic()
             if now >= self._exit_at:
@@ -227,7 +250,7 @@ class Process:
             if self._runs.is_draining:
                 self._interrupt_at = max(self._interrupt_at, now + CLEANUP_S)
             if now >= self._interrupt_at and self._interrupt is not None:
-                signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT)
+                signal.pthread_kill(self._main_thread, _INTERRUPT)
             self._runs.log_slow_jobs(now)
             self._report()
             self._ping(now)

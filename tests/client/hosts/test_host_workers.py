@@ -1,0 +1,88 @@
+"""``corgi worker`` in projects that use Django or gevent, and functions in process pools."""
+
+import asyncio
+import copy
+import json
+import multiprocessing
+import subprocess
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+from host_programs import PROGRAMS, environment_for
+
+import corgi
+from databases.sql_servers import run_postgresql
+from waiting import PATIENCE_S
+
+pytestmark = pytest.mark.long
+app = corgi.App("pools")
+
+
+@app.job()
+def square(number: int, job: corgi.Context) -> int:
+    return number * number
+
+
+def negate(number: int) -> int:
+    return -number
+
+
+negating = app.job()(negate)
+
+
+@contextmanager
+def worker(target, environment):
+    command = [sys.executable, "-B", "-m", "corgi", "worker", target]
+    with subprocess.Popen(command, cwd=PROGRAMS, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+@pytest.fixture(scope="module")
+def postgresql():
+    with run_postgresql() as server:
+        yield server
+
+
+@pytest.mark.integration("postgresql")
+@pytest.mark.parametrize("options", [{}, {"CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": True}], ids=["default", "kept"])
+def test_no_job_gets_a_dropped_connection_of_django(servers, name, postgresql, options):
+    url = postgresql.create_database("postgresql+psycopg")
+    database = {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port, **options}
+    variables = {"DATABASE": json.dumps(database | {"ENGINE": "django.db.backends.postgresql"})}
+    with worker("django_jobs:main", environment_for(servers, name) | variables) as process:
+        outcomes = json.loads(process.communicate(timeout=PATIENCE_S)[0])
+    kinds = ["plain", "orm", "step", "thread", "atomic", "handler", "plain_handler", "iterating"]
+    assert outcomes == {kind: [1, 1] for kind in kinds}
+
+
+async def test_functions_of_a_gevent_project_run_in_greenlets(servers, name):
+    environment = environment_for(servers, name)
+    remote = corgi.App(environment["APP"], connection=corgi.connect(servers))
+
+    def declared() -> int: ...
+
+    async with await remote.client():
+        jobs = [await remote.job(one)(declared).submit() for one in ("coroutine", "flow", "request")]
+        with worker("gevent_jobs:app", environment):
+            assert await asyncio.gather(*[job.result(PATIENCE_S) for job in jobs]) == [1, 3, 3]
+
+
+async def test_plain_function_of_a_gevent_project_gets_a_client(servers, name):
+    environment = environment_for(servers, name)
+    async with corgi.connect(servers) as mq:
+        await mq.topics.create(environment["APP"], kind="jobs", results="1h")
+        job = await mq.submit(environment["APP"], b"")
+        with worker("gevent_jobs:serve", environment):
+            assert await job.result(PATIENCE_S) == b"True"
+
+
+def test_process_pool_calls_a_function():
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        assert [pool.submit(function, 3).result() for function in (square, negating)] == [9, -3]
+    assert copy.deepcopy(square) is square
