@@ -56,7 +56,7 @@ from corgi.client.results.snapshots import (
     snapshot_of,
     submitted_id,
 )
-from corgi.client.trace_context import with_current_trace
+from corgi.client.trace_context import handled_from, with_current_trace
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json
 from corgi.client.transport.renewal_claims import claim_renewal
@@ -116,6 +116,7 @@ __all__ = [
     "finish_with_result",
     "green",
     "group_warnings_to",
+    "handled_from",
     "handler_pool",
     "has_login",
     "has_password_file",

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -17,9 +17,10 @@ import corgi
 from corgi.client.trace_context import with_current_trace
 from corgi.contrib import otel
 from corgi.contrib.otel import trace_headers, traced
-from corgi.testing.plugin import RunningBroker
+from corgi.testing.plugin import RunningBroker, corgi_embedded
 from waiting import PATIENCE_S
 
+__all__ = ["corgi_embedded"]
 pytestmark = pytest.mark.long
 
 
@@ -126,6 +127,7 @@ async def test_a_process_span_follows_the_conventions(
         "messaging.destination.name": "orders",
         "messaging.destination.partition.id": "3",
         "messaging.consumer.group.name": "kitchen",
+        "messaging.message.id": "orders/3@7",
         "messaging.corgi.offset": 7,
         "error.type": {ValueError: "ValueError", corgi.CorgiError: "timeout"}.get(
             type(error), "asyncio.exceptions.CancelledError"
@@ -149,3 +151,50 @@ def test_a_send_span_is_the_parent_of_the_messages_in_its_block(spans: InMemoryS
     assert send.attributes["messaging.batch.message_count"] == 2
     assert f"{send.context.span_id:016x}".encode() in headers["traceparent"]
     assert headers["tracestate"] == b"ot=th:8"
+
+
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["with an SDK", "without"])
+async def test_baggage_reaches_a_job_and_its_children(spans, monkeypatch, corgi_embedded, is_recorded) -> None:
+    if not is_recorded:
+        monkeypatch.setattr(otel, "_tracer", trace.NoOpTracer())
+    otel.instrument(app := corgi.App("shop"))
+
+    @app.job()
+    def tenant() -> str:
+        return str(baggage.get_baggage("tenant"))
+
+    @app.job()
+    async def parent(job: corgi.Context) -> list[str]:
+        return [tenant(), await job.step("step", tenant, returns=str), await job.call("child", tenant)]
+
+    token = context.attach(baggage.set_baggage("tenant", "café, inc"))
+    first = await parent.submit()
+    context.detach(token)
+    second = await parent.submit()
+    await corgi_embedded.run_until_idle(app)
+    assert [await first.result(), await second.result()] == [["café, inc"] * 3, ["None"] * 3]
+
+
+async def test_spans_of_a_job_name_its_server_and_message(spans, corgi_embedded) -> None:
+    otel.instrument(app := corgi.App("shop"))
+
+    @app.job()
+    async def bill() -> None: ...
+
+    await bill.submit()
+    await corgi_embedded.run_until_idle(app)
+    server = (await app.client()).endpoint.addresses[0]
+    names = ("server.address", "server.port", "messaging.message.id")
+    found = [tuple(span.attributes[name] for name in names) for span in spans.get_finished_spans()]
+    assert found == [(*server, "shop.bill/0@0")] * 2
+
+
+@pytest.mark.parametrize("through_lambda", [False, True])
+async def test_traced_handler_has_the_baggage_of_its_message(spans, through_lambda: bool) -> None:
+    async def handle(_: corgi.Message[bytes]) -> object:
+        return baggage.get_all(), dict(with_current_trace(None) or ())["baggage"]
+
+    handler = (lambda message: handle(message)) if through_lambda else handle  # noqa: PLW0108 - it hides the coroutine
+    message = corgi.Message("orders", 3, 7, value=b"", headers=(("baggage", b"a=1"), ("baggage", b"b=2")))
+    assert await traced(handler)(message) == ({"a": "1", "b": "2"}, b"a=1,b=2")
+    assert not baggage.get_all()

@@ -1,7 +1,7 @@
-"""W3C Trace Context propagation.
+"""W3C Trace Context and Baggage propagation.
 
-A message that a handler publishes or returns inherits the `traceparent` and `tracestate` headers of the message being
-handled. The two headers always travel together, because a `tracestate` only has meaning within its own trace.
+A message that a handler publishes or returns inherits the `traceparent`, `tracestate` and `baggage` headers of the
+message being handled. A `tracestate` never travels without its `traceparent`, whose trace it describes.
 """
 
 from __future__ import annotations
@@ -17,27 +17,34 @@ if TYPE_CHECKING:
 
 TRACEPARENT = "traceparent"
 TRACESTATE = "tracestate"
+BAGGAGE = "baggage"
 
 TraceHeaders = tuple[Header, ...]
 
 _current: ContextVar[TraceHeaders | None] = ContextVar("corgi_trace", default=None)
 current_trace: Callable[[], TraceHeaders | None] = _current.get  # bound once: it is called for every published message
+# In a handler, the first host and port that its client was given.
+handled_from: ContextVar[tuple[str, int] | None] = ContextVar("corgi_server", default=None)
 
 
 def trace_of(headers: Iterable[Header]) -> TraceHeaders | None:
-    """Return the trace context headers among ``headers``, or None if there is no `traceparent`."""
+    """Return the trace context headers among ``headers``, or None without `traceparent` and `baggage`."""
     parent: bytes | None = None
     states: list[bytes] = []
+    baggage: list[bytes] = []
     for name, value in headers:
         if name == TRACEPARENT:
             parent = value
         elif name == TRACESTATE and value:
             states.append(value)
-    if parent is None:
-        return None
-    if not states:
-        return ((TRACEPARENT, parent),)
-    return (TRACEPARENT, parent), (TRACESTATE, b",".join(states))  # W3C: repeated fields form one list
+        elif name == BAGGAGE and value:
+            baggage.append(value)
+    trace: TraceHeaders = () if parent is None else ((TRACEPARENT, parent),)
+    if trace and states:
+        trace += ((TRACESTATE, b",".join(states)),)  # W3C: repeated fields form one list
+    if baggage:
+        trace += ((BAGGAGE, b",".join(baggage)),)
+    return trace or None
 
 
 def follow(message: Message[Any]) -> None:

@@ -13,21 +13,23 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar, cast
 
-from opentelemetry import trace
+from opentelemetry import baggage, context, trace
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from corgi import App, Context, CorgiError, Message
-from corgi._internal import wrap_submits
+from corgi import App, Context, Corgi, CorgiError, Message, SubmittedJob
+from corgi._internal import handled_from, wrap_submits
 from corgi.base.job_results import GROUP_DEFAULT
 from corgi.integration import TraceHeaders, current_trace, follow_trace, trace_of
 
 H = TypeVar("H", bound=Callable[..., Any])
 
 _format = TraceContextTextMapPropagator()
+_baggage = W3CBaggagePropagator()
 _tracer = trace.get_tracer("corgi")
 
 
@@ -38,10 +40,11 @@ def trace_headers(headers: Mapping[str, bytes | None] | None = None) -> dict[str
         headers: Other headers of the message.
 
     Returns:
-        ``headers`` with `traceparent` and `tracestate` added, if a span is active.
+        ``headers`` with `traceparent` and `tracestate` added if a span is active, and with any `baggage`.
     """
     carrier: dict[str, str] = {}
     _format.inject(carrier)
+    _baggage.inject(carrier)
     return {**(headers or {}), **{name: value.encode() for name, value in carrier.items()}}
 
 
@@ -63,7 +66,10 @@ def sending(topic: str, *, count: int | None = None) -> Iterator[Span]:
     # In a handler without a span of its own, the message being handled is the parent.
     parent = None if trace.get_current_span().get_span_context().is_valid else _format.extract(_carrier(outer))
     try:
-        with _active(_tracer.start_span(f"send {topic}", parent, SpanKind.PRODUCER, attributes)) as span:
+        with (
+            _with_baggage(None if parent is None or baggage.get_all() else outer),
+            _active(_tracer.start_span(f"send {topic}", parent, SpanKind.PRODUCER, attributes)) as span,
+        ):
             yield span
     finally:
         follow_trace(outer)
@@ -82,7 +88,7 @@ def processing(message: Message[Any], *, group: str | None = None) -> Iterator[S
     """
     outer = current_trace()
     try:
-        with _active(_process_span(message, group)) as span:
+        with _with_baggage(trace_of(message.headers)), _active(_process_span(message, group)) as span:
             yield span
     finally:
         follow_trace(outer)
@@ -102,26 +108,29 @@ def traced(handler: H, *, group: str | None = None) -> H:
     def start_span(message: Any) -> Span:
         return _batch_span(message, group) if isinstance(message, list) else _process_span(message, group)
 
+    def its_baggage(message: Any) -> AbstractContextManager[None]:
+        return _with_baggage(None if isinstance(message, list) else trace_of(message.headers))
+
     # The span stays the current trace after the call, because the runner publishes returned results afterwards.
-    async def finish(span: Span, pending: Awaitable[Any]) -> Any:
-        with _active(span):
+    async def finish(message: Any, span: Span, pending: Awaitable[Any]) -> Any:
+        with its_baggage(message), _active(span):
             return await pending
 
     @functools.wraps(handler)
     async def asynchronous(message: Any, *more: Any) -> Any:
-        with _active(start_span(message)):
+        with its_baggage(message), _active(start_span(message)):
             return await handler(message, *more)
 
     @functools.wraps(handler)
     def plain(message: Any, *more: Any) -> Any:
         span, result = start_span(message), None
         try:
-            with _active(span, end=False):
+            with its_baggage(message), _active(span, end=False):
                 result = handler(message, *more)
         finally:
             if not inspect.isawaitable(result):
                 span.end()
-        return finish(span, result) if inspect.isawaitable(result) else result
+        return finish(message, span, result) if inspect.isawaitable(result) else result
 
     return cast("H", asynchronous if inspect.iscoroutinefunction(handler) else plain)
 
@@ -146,8 +155,32 @@ def instrument(app: App) -> None:
         if interruption is not None:
             raise interruption
 
-    wrap_submits(app, sending)
+    wrap_submits(app, _submitting)
     app.around(in_span)
+
+
+@contextmanager
+def _submitting(topic: str) -> Iterator[Callable[..., Awaitable[Any]]]:
+    """Open the span of a function's submit, and yield the observer that adds its server and its job."""
+
+    async def observe(send: Callable[[Corgi, Any], Awaitable[Any]], mq: Corgi, timeout: object) -> Any:
+        span.set_attributes(_server(mq.endpoint.addresses[0]))
+        sent = await send(mq, timeout)
+        if isinstance(sent, SubmittedJob):
+            span.set_attribute("messaging.message.id", _without_token(sent.id))
+        return sent
+
+    with sending(topic) as span:
+        yield observe
+
+
+def _without_token(job_id: str) -> str:
+    """Return the ID of a job's message or timer. The token would let the readers of a trace ask for its result."""
+    return job_id.partition("~")[0]
+
+
+def _server(address: tuple[str, int] | None) -> dict[str, str | int]:
+    return {} if address is None else {"server.address": address[0], "server.port": address[1]}
 
 
 def _attributes(operation: str, topic: str) -> dict[str, str | int]:
@@ -167,13 +200,16 @@ def _process_span(message: Message[Any], group: str | None) -> Span:
     """Start a span that is a child of the message's creation context, and is linked to it."""
     attributes = _attributes("process", message.topic) | {
         "messaging.destination.partition.id": str(message.partition),
+        "messaging.message.id": f"{message.topic}/{message.partition}@{message.offset}",
         "messaging.corgi.offset": message.offset,
+        **_server(handled_from.get()),
     }
     if group is not None:
         attributes["messaging.consumer.group.name"] = group
     if (attempt := getattr(message, "attempt", None)) is not None:
         attributes["messaging.corgi.attempt"] = attempt
-    parent = _format.extract(_carrier(trace_of(message.headers)))
+    headers = _carrier(trace_of(message.headers))
+    parent = _baggage.extract(headers, _format.extract(headers))  # samplers and span processors read its baggage
     creation = trace.get_current_span(parent).get_span_context()
     links = [Link(creation)] if creation.is_valid else []
     return _tracer.start_span(f"process {message.topic}", parent, SpanKind.CONSUMER, attributes, links)
@@ -183,6 +219,7 @@ def _batch_span(messages: Sequence[Message[Any]], group: str | None) -> Span:
     """Start a span that is linked to the creation context of each message. It names a topic only if they share one."""
     topic = messages[0].topic
     attributes = _attributes("process", topic) | {"messaging.batch.message_count": len(messages)}
+    attributes |= _server(handled_from.get())
     name = f"process {topic}"
     if any(message.topic != topic for message in messages):
         name = "process"
@@ -193,6 +230,16 @@ def _batch_span(messages: Sequence[Message[Any]], group: str | None) -> Span:
     creations = [trace.get_current_span(_format.extract(_carrier(one))).get_span_context() for one in traces]
     links = [Link(creation) for creation in creations if creation.is_valid]
     return _tracer.start_span(name, _format.extract({}), SpanKind.CONSUMER, attributes, links)
+
+
+@contextmanager
+def _with_baggage(headers: TraceHeaders | None) -> Iterator[None]:
+    """Add the baggage in ``headers`` to the current context."""
+    token = context.attach(_baggage.extract(_carrier(headers)))
+    try:
+        yield
+    finally:
+        context.detach(token)
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from corgi.base.part_names import holds_letters, is_batches_name, is_results_nam
 from corgi.client.admin.queue_controls import QueueLimits, change_of
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import FunctionQueue
-from corgi.client.app.function import A, AsyncFunction, Execution, Function, PlainFunction, R
+from corgi.client.app.function import A, AsyncFunction, Execution, Function, Observer, PlainFunction, R
 from corgi.client.app.function_handler import Hooks
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox
@@ -82,7 +82,7 @@ class App:
         self._hooks = Hooks()
         self._own_link = None if connection is None else Link(lambda: connection)
         self._lent_links: list[Link] = []  # one for each run that was given a client
-        self._around_submit: Callable[[str], AbstractContextManager[object]] = nullcontext
+        self._around_submit: Callable[[str], AbstractContextManager[Observer | None]] | None = None
 
     def __repr__(self) -> str:
         return f"<corgi.App {self.name}>"
@@ -229,16 +229,16 @@ class App:
     def _link(self) -> Link:
         return Link.forced or next(reversed(self._lent_links), None) or self._own_link or Link.default
 
-    def _sending(self, topic: str) -> AbstractContextManager[object]:
-        return self._around_submit(topic)
+    def _sending(self, topic: str) -> AbstractContextManager[Observer | None]:
+        return nullcontext() if self._around_submit is None else self._around_submit(topic)
 
     def _declaration_of(self, topic: str) -> FunctionQueue | None:
         function = self._functions.get(topic.removeprefix(f"{self.name}."))
         return function._declaration if function is not None and function.topic == topic else None
 
 
-def wrap_submits(app: App, around: Callable[[str], AbstractContextManager[object]]) -> None:
-    """Have each submit of an app run in a context manager, which receives the topic."""
+def wrap_submits(app: App, around: Callable[[str], AbstractContextManager[Observer | None]]) -> None:
+    """Have each submit of an app run in a context manager, which receives the topic and may observe the call."""
     app._around_submit = around
 
 

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
 from msgspec.structs import replace
@@ -38,6 +38,8 @@ V = TypeVar("V")
 R = TypeVar("R")
 T = TypeVar("T")
 LEFT_S_MIN = 0.001  # of a timeout that connecting has used up
+# Makes a submit's call with the client and the timeout, and may note both ends in a span.
+Observer = Callable[[Callable[[Corgi, Duration | None], Awaitable[Any]], Corgi, Duration | None], Awaitable[Any]]
 
 
 class Owner(Protocol):
@@ -47,7 +49,7 @@ class Owner(Protocol):
 
     def _link(self) -> Link: ...
 
-    def _sending(self, topic: str) -> AbstractContextManager[object]: ...
+    def _sending(self, topic: str) -> AbstractContextManager[Observer | None]: ...
 
     def _declaration_of(self, topic: str) -> FunctionQueue | None: ...
 
@@ -213,7 +215,9 @@ class Function(Callee[*A, R]):
     ) -> T:
         """Call ``send`` with the client and what is left of the timeout. Create the topics if they are missing."""
         deadline = _Deadline(timeout)
-        with self._app._sending(self.topic):
+        with self._app._sending(self.topic) as observer:
+            if observer is not None:
+                send = partial(observer, send)
             mq = await deadline.before(self._app._link().client())
             try:
                 return await send(mq, deadline.left())

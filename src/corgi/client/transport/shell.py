@@ -73,6 +73,7 @@ class Shell:
         ``process_name`` identifies this process to operators. It defaults to the host name and process id.
         ``encrypt`` returns the protocol that carries a connection to a host.
         """
+        self.seeds = seeds
         self.loop = asyncio.get_running_loop()
         _processes[self.loop] = os.getpid()
         self.precise_time = _precise_clock(self.loop)  # any thread may call it

@@ -39,7 +39,7 @@ from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.hosts import django_connections, sentry
 from corgi.client.messages import Message
-from corgi.client.trace_context import current_trace, follow
+from corgi.client.trace_context import current_trace, follow, handled_from
 from corgi.client.transport.shell import Shell
 
 V = TypeVar("V")
@@ -223,6 +223,7 @@ class HandlerRunner:
         self._source, self._task = source, task
         self._context = copy_context()
         self._context.run(in_handler.set, True)
+        self._context.run(handled_from.set, self._shell.seeds[0])
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
         if options.supervised is not None and django_connections.is_configured():
