@@ -54,6 +54,20 @@ async def test_one_name_in_several_partitions_reaches_the_standby(world):
     assert await pending(world.target) == []
 
 
+async def test_one_name_with_several_keys_reaches_the_standby(world):
+    def publish(mq, key):
+        return mq.publish("jobs", b"", key=key, partition=0, delay="1h", timer_id="n" * 54)
+
+    timers = [await publish(world.source, key) for key in "abc"]
+    async with world.mirror():
+        await copied(world)
+    await world.promote(freeze=False)
+    await world.target.timers.cancel(timers[0].id)
+    assert [(await publish(world.target, key)).duplicate for key in "abc"] == [False, True, True]
+    await world.target.timers.cancel("n" * 54, topic="jobs")
+    assert await pending(world.target) == []
+
+
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_timer_that_was_copied_before_the_activation_ends(world, monkeypatch, is_replaced):
     async with world.mirror():

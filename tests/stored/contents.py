@@ -975,14 +975,32 @@ async def _check_declaration(mq, name):
     assert (controls.concurrency, controls.rate, await mq.schedules.list(f"{name}.export")) == (1, "1/s", [])
 
 
+def _remind(mq, topic, key):
+    return mq.publish(topic, b"", key=key, partition=0, deliver_at=datetime(2100, 1, 1, tzinfo=UTC), timer_id="remind")
+
+
+async def _write_keyed_timers(mq, topic):
+    await mq.topics.create(topic, delays=True)
+    for key in "ab":
+        await _remind(mq, topic, key)
+
+
+async def _check_keyed_timers(mq, topic):
+    assert [(await _remind(mq, topic, key)).duplicate for key in "abc"] == [True, True, False]
+    await mq.timers.cancel("remind", topic=topic)
+    assert (await mq.timers.list(topic)).total == 0
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
     await _write_declaration(mq, f"{prefix}-declared")
+    await _write_keyed_timers(mq, f"{prefix}-keyed-timers")
 
 
 async def check_level_11(mq, prefix):
     """Check and use what ``write_level_11`` stored."""
     await _check_declaration(mq, f"{prefix}-declared")
+    await _check_keyed_timers(mq, f"{prefix}-keyed-timers")
 
 
 WRITERS = {

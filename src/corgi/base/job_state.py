@@ -82,7 +82,7 @@ class GroupControls(_Item, frozen=True, tag=3, omit_defaults=True):
 
 
 class CopiedTimer(_Item, frozen=True, tag=4):
-    """A delayed message. For a ``named`` timer, ``id`` is its name."""
+    """A delayed message. For a ``named`` timer, ``id`` is its ``keyed_name``."""
 
     id: Annotated[bytes, Meta(min_length=1, max_length=64)]
     named: bool

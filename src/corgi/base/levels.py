@@ -126,6 +126,7 @@ CONFIRMED_TOKENS = Level(11)  # an operator can confirm the tokens of a restored
 AWAITED_WORKERS = Level(11)  # cleanup commands in a topic of the kind "tasks" are checked against every started group
 SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue workers and subscribers in a partition
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
+KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

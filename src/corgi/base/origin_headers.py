@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import blake2b
 
 from corgi.base.records import Header, encode_batch, read_batch
 
@@ -21,6 +22,11 @@ _NAME_AT = _TOPIC_AT + 4
 # Set in the first byte of the topic id if the id means the timer of one partition (``state.timer_keys``). Released SDKs
 # take the name from a fixed position, so the two forms can differ nowhere else.
 _OF_PARTITION = 0x80
+# From feature level 11, these follow the name if the message has a key. The mark is in no UTF-8 text.
+KEY_MARK = b"\xff"
+KEY_DIGEST_BYTES = 8
+KEY_SUFFIX_BYTES = len(KEY_MARK) + KEY_DIGEST_BYTES
+TIMER_ID_BYTES_MAX = _NAME_AT + TIMER_NAME_BYTES_MAX + KEY_SUFFIX_BYTES
 
 
 def describe_origin(headers: Iterable[Header]) -> str:
@@ -41,6 +47,17 @@ def scheduled_batch(name: str, stored: bytes, time_ms: int) -> bytes:
 
 def named_timer_id(topic: int, name: bytes) -> bytes:
     return _NAMED + topic.to_bytes(4, "big") + name
+
+
+def keyed_name(name: bytes, key: bytes | None) -> bytes:
+    """Return the form of a name that applies only to messages with this key."""
+    return name if key is None else name + KEY_MARK + blake2b(key, digest_size=KEY_DIGEST_BYTES).digest()
+
+
+def without_key(timer_id: bytes) -> bytes:
+    """Return the id that a timer would have if its message had no key."""
+    has_key = is_named(timer_id) and timer_id[_NAME_AT + 1 :][-KEY_SUFFIX_BYTES:-KEY_DIGEST_BYTES] == KEY_MARK
+    return timer_id[:-KEY_SUFFIX_BYTES] if has_key else timer_id
 
 
 def is_named(timer_id: bytes) -> bool:
@@ -70,5 +87,5 @@ def timer_topic(timer_id: bytes) -> int:
 
 
 def timer_name(timer_id: bytes) -> bytes | None:
-    """Return the name that the application gave a timer, or None."""
+    """Return the ``keyed_name`` in a timer's id, or None if it has no name."""
     return timer_id[_NAME_AT:] if is_named(timer_id) else None

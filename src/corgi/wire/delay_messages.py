@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.origin_headers import without_key
 from corgi.wire.delay_bounds import DUE_MS_MAX, ID_BYTES_MAX, LISTED_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range
@@ -122,5 +123,5 @@ class ListTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 def _check_timer_id(id_: bytes) -> None:
-    if not 1 <= len(id_) <= ID_BYTES_MAX:
+    if not 1 <= len(without_key(id_)) <= ID_BYTES_MAX:
         raise CorgiError("invalid-argument", f"a timer id must have 1 to {ID_BYTES_MAX} bytes, not {len(id_)}")

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.lookup_messages import WAIT_MS_MAX
@@ -65,7 +66,7 @@ class AwaitJobs(WireRequest, frozen=True, array_like=True, gc=False):
         for job in self.jobs:
             needs_timer = job.offset < 0 and len(job.token) < TOKEN_CHARACTERS
             check_range("the length of a job's token", len(job.token), 0, TOKEN_CHARACTERS)
-            check_range("the length of a timer's id", len(job.timer), int(needs_timer), TOKEN_BYTES_MAX)
+            check_range("the length of a timer's id", len(job.timer), int(needs_timer), TIMER_ID_BYTES_MAX)
             check_range("due_ms", job.due_ms, 0, I64)
             check_range("the length of a scope", len(job.scope), 0, NAME_CHARS_MAX)
 

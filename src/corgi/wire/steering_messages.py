@@ -7,6 +7,7 @@ from typing import ClassVar
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import FOUND_MAX, TOKEN_BYTES_MAX
@@ -258,7 +259,7 @@ class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
-        check_range("the length of a timer's id", len(self.id or b""), 0, TOKEN_BYTES_MAX)
+        check_range("the length of a timer's id", len(self.id or b""), 0, TIMER_ID_BYTES_MAX)
         check_range("the length of the token", len(self.token), 0, TOKEN_BYTES_MAX)
         check_range("before", self.before, -1, I64)
         check_range("the length of a consumer group's name", len(self.group), 0, NAME_CHARS_MAX)

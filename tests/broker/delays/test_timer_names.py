@@ -10,7 +10,7 @@ from corgi.base import levels
 from corgi.base.errors import BY_CODE, OK
 from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, as_partition_id, is_named, named_timer_id, timer_name
 from corgi.base.records import encode_batch
-from corgi.broker.delays import deduplication
+from corgi.broker.delays import timer_names
 from corgi.core.state.timer_keys import new_key
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, ListTimers
@@ -113,9 +113,16 @@ def test_earlier_id_fires_the_successor_in_its_partition(upgraded):
 @pytest.mark.parametrize("partition", [1, LAST])
 def test_publish_that_the_activation_overtakes_is_retried(upgraded, monkeypatch, partition):
     upgraded.publish(1)
-    monkeypatch.setattr(deduplication, "new_key", lambda *args: new_key(*args[:-1], levels.SETTLEMENT_FIELDS))
+    monkeypatch.setattr(timer_names, "new_key", lambda *args: new_key(*args[:-1], levels.SETTLEMENT_FIELDS))
     assert upgraded.request(upgraded.publication(partition), BATCH).error == BY_CODE["unsettled"].number
     assert upgraded.pending() == [0, 1]
+
+
+def test_timer_without_its_key_is_refused_after_the_activation(monkeypatch):
+    world = NamedTimers()
+    world.raise_level()
+    monkeypatch.setattr(timer_names, "keyed_name", lambda name, _: name)
+    assert world.request(world.publication(0), BATCH).error == BY_CODE["unsettled"].number
 
 
 def test_both_kinds_survive_the_activation_and_a_restart_from_a_snapshot(monkeypatch):

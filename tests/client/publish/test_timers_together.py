@@ -450,7 +450,7 @@ async def test_timers_fire_early_on_every_kind_of_topic(mq, kind):
     await mq.timers.fire(by_id.id)
     assert await values(mq, "t") == [b"by id"]
     await mq.timers.fire("name", topic="t")
-    assert (await values(mq, "t")).count(b"by name") == len({timer.partition for timer in named}) == 4
+    assert (await values(mq, "t")).count(b"by name") == len(named) > len({timer.partition for timer in named}) == 4
     assert await code_of(mq.timers.fire(by_id.id)) == await code_of(mq.timers.fire("name", topic="t")) == "timer-over"
     assert [await mq.timers.fire_all("t") for _ in range(2)] == [1, 0]
     await asyncio.sleep(3700)

@@ -71,7 +71,9 @@ class Publish(_Publishing):
 
     @property
     def name(self):
-        return f"{'submitted' if self.submit else 'published'}-{self.key}"
+        """All keys share a timer_id, which applies to each of them separately."""
+        name = "submitted" if self.submit else "published"
+        return name if self.delay_s else f"{name}-{self.key}"
 
     def applies(self, state):
         needs = {"results": self.submit, "priorities": self.priority, "keyless": self.key is None}
@@ -87,11 +89,11 @@ class Publish(_Publishing):
             job.due = state.step_began + self.delay_s
         if self.named and self.delay_s:
             job.timer_name = self.name
-            pending = [timer for timer in state.timers if timer.timer_name == self.name]
+            pending = [timer for timer in state.timers if (timer.timer_name, timer.key) == (self.name, self.key)]
             if pending and not self.replace:
                 return "duplicate"
             state.cancel_timers(pending)
-            state.timer_names[self.job] = self.name
+            state.timer_names[self.job] = self.name, self.key
         elif self.named:
             if self.name in state.dedup_ids:
                 return "duplicate"

@@ -41,7 +41,7 @@ RETURN_S = 61.0  # for which a new leader may put off that timeout
 class JobModel(State, kw_only=True):
     log: list[Job] = field(default_factory=list)
     timers: list[Job] = field(default_factory=list)
-    timer_names: dict[int, str] = field(default_factory=dict)  # also of timers that have ended
+    timer_names: dict[int, tuple[str, str | None]] = field(default_factory=dict)  # with keys; also of ended timers
     prepared: dict[int, Job] = field(default_factory=dict)
     schedules: dict[str, Schedule] = field(default_factory=dict)
     dedup_ids: dict[str, str | None] = field(default_factory=dict)  # with their keys
@@ -78,7 +78,7 @@ class JobModel(State, kw_only=True):
     def current_timer(self, number):
         """Return the timer that a job's timer ID refers to. The ID of a named timer passes on to its replacement."""
         name = self.timer_names.get(number)
-        return next((job for job in self.timers if job.timer_name == name), self.timer(number))
+        return next((job for job in self.timers if (job.timer_name, job.key) == name), self.timer(number))
 
     def name_holder(self, key):
         """Return the job that holds the unique name for a key. It gives the name up with its first ending."""

@@ -47,6 +47,32 @@ class CancelTimer(_TimerStep):
             await run.mq.timers.cancel(timer_id)
 
 
+class CancelByName(Step):
+    """Cancel the timers of all keys that have a name."""
+
+    calls = ("Timers.cancel",)
+    weights = (0, 1)
+    is_atomic = False
+    is_repeatable = True
+
+    name: str
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        timer = pick(chance, [timer for timer in state.timers if timer.timer_name])
+        return timer and cls(timer.timer_name)
+
+    def apply(self, state):
+        if timers := [timer for timer in state.timers if timer.timer_name == self.name]:
+            state.cancel_timers(timers)
+        elif either():
+            return Refusal("timer-over")
+        return None
+
+    async def perform(self, run, state):
+        await run.mq.timers.cancel(self.name, topic=TOPIC)
+
+
 class FireTimer(_TimerStep):
     calls = ("Timers.fire",)
     publishes = True
@@ -155,4 +181,4 @@ class DeleteSchedule(Step):
         await run.mq.schedules.delete(SCHEDULE, TOPIC)
 
 
-STEPS = (CancelTimer, FireTimer, FireAllTimers, PutSchedule, FireSchedule, DeleteSchedule)
+STEPS = (CancelTimer, CancelByName, FireTimer, FireAllTimers, PutSchedule, FireSchedule, DeleteSchedule)

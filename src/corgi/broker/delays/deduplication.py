@@ -19,6 +19,7 @@ from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
 from corgi.broker.delays.requests import TIMER, check_repeatable
+from corgi.broker.delays.timer_names import TimerNames
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
@@ -26,14 +27,14 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.replies import answer
-from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
-from corgi.broker.service.waits import write
+from corgi.broker.service.waits import submit, write
 from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timer_keys import is_topic_key, name_holders, new_key, public_id
+from corgi.core.state.timer_keys import is_topic_key, name_holders, public_id
 from corgi.core.state.timers import encode_timer
 from corgi.core.state.unique_names import has_ended, name_key, plain_messages
 from corgi.wire.dedup_messages import FreeDedupId, FreeDedupIdReply, PublishOnce, PublishOnceReply
@@ -44,7 +45,8 @@ DUPLICATE = BY_CODE["duplicate"].number
 class Deduplication(Service):
     """A refused command has no result, so the result of the first publish is read with a query."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries, names: TimerNames) -> None:
+        self._names = names
         self._host = host
         self._router = router
         self._queries = queries
@@ -68,16 +70,21 @@ class Deduplication(Service):
             dedup_entry = self._retry_entry(message, dedup_entry)
         if message.unique:
             dedup_entry = self._unique_entry(message, payload, dedup_entry)
-        named = b""
+        named, candidate = b"", None
         if message.timer_name:
-            named = new_key(message.topic, message.partition, message.timer_name, self._host.groups[route.group].level)
-        if route.check_size is not None and not _is_duplicate(self._host.groups[route.group], dedup_entry, named):
-            check_capacity(route, payload)
+            named = self._names.new_key(route.group, message.topic, message.partition, message.timer_name, payload)
+            candidate = self._names.candidate(route.group, named)
         if due_ms < 0:
             body = encode_data([(message.topic, message.partition, payload)], records=[data_record(dedup_entry)])
         else:
             timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
             body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(dedup_entry)])
+        if candidate is not None:
+            reply = self._beside_earlier(route, message, dedup_entry, named, bytes(payload), body)
+            self._host.driver.spawn(answer(client, correlation, reply, PublishOnceReply))
+            return
+        if route.check_size is not None and not _is_duplicate(self._host.groups[route.group], dedup_entry, named):
+            check_capacity(route, payload)
 
         def applied(outcome: Outcome) -> None:  # a hot path, so only a refusal starts a coroutine
             if outcome.error:
@@ -90,6 +97,21 @@ class Deduplication(Service):
 
         wait_s = timeout_s(message.timeout_ms)
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
+
+    async def _beside_earlier(
+        self, route: PartitionRoute, message: PublishOnce, entry: DedupEntry, named: bytes, batch: bytes, body: bytes
+    ) -> PublishOnceReply:
+        """Start a named timer, unless one from before feature level 11 has its name and its message's key."""
+        group, wait_s = route.group, timeout_s(message.timeout_ms)
+        if (earlier := await self._names.earlier(group, named, wait_s)) is not None:
+            own = await self._queries.query_one(PUBLISHED, group, entry.id, wait_s)
+            return self._reply(message, earlier.key, own or Published(b"", -1, -1, earlier.due_ms))
+        if not _is_duplicate(self._host.groups[group], entry, named):
+            check_capacity(route, memoryview(batch))
+        outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        if outcome.error:
+            return await self._after_refusal(group, message, entry, named, outcome)
+        return self._reply(message, named, Published(message.token, outcome.timestamp_ms, -1, entry.due_ms))
 
     def _retry_entry(self, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
         return RetryEntry(

@@ -37,8 +37,8 @@ from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
 from corgi.broker.service.waits import barrier, write
 from corgi.core.state.commands import guard_timers_at
-from corgi.core.state.timer_keys import current_key, own_id
-from corgi.core.state.timer_table import NamedTimer
+from corgi.core.state.timer_keys import current_key, is_topic_key, keyed_holders, own_id
+from corgi.core.state.timer_table import NamedTimer, firing_key
 from corgi.core.state.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
 
@@ -71,17 +71,24 @@ class EarlyRelease(Service):
         with self._host.driver.only_while(partial(_refusal, group)):
             await barrier(self._host, group.id, timeout_s=SUBMIT_TIMEOUT_S)
             if message.before < 0:
-                if message.id is not None and not _named(group, message):
+                if message.id is not None and not (_named(group, message) or await self._has_keyed(group, message)):
                     raise CorgiError("timer-over")
                 return FireTimersReply(OK, "", 0, group.machine.partitions[DELAY, int(group.id)].end, more=True)
             if message in self._firings:
                 return FireTimersReply(OK, "", 1, message.before)
             count, more = await self._fire_all(group, message)
+            while more and message.id is not None:  # a name can mean many timers, and its client asks only once
+                further, more = await self._fire_all(group, message)
+                count += further
         if count and message.token:
             self._firings.append(message)
         if message.id is not None and group.machine.timers.history.cancelled(message.id):
             raise CorgiError("timer-over", "the delayed message was cancelled")
         return FireTimersReply(OK, "", count, message.before, more)
+
+    async def _has_keyed(self, group: PaxosGroup, message: FireTimers) -> bool:
+        wake = self._delivering.schedule.wake
+        return is_topic_key(message.id or b"") and bool(await run_task(lambda _: _keyed(group, message), wake))
 
     async def _fire_all(self, group: PaxosGroup, message: FireTimers) -> tuple[int, bool]:
         """Return the number of fired timers, and whether any are left."""
@@ -155,10 +162,21 @@ def _named(group: PaxosGroup, message: FireTimers) -> list[NamedTimer]:
     return [] if timer is None or timer.topic != message.topic else [(id_, timer)]
 
 
+def _keyed(group: PaxosGroup, message: FireTimers) -> Steps[list[NamedTimer]]:
+    """Return the timers of all keys in the request's partition, if it has a topic's id."""
+    found: list[NamedTimer] = []
+    for one in keyed_holders(group.machine.timers.by_id, message.id or b"", [message.partition]):
+        if one is not None and one[1].topic == message.topic:
+            found.append(one)
+        yield TIMER_COST
+    return found
+
+
 def _find(group: PaxosGroup, message: FireTimers) -> Steps[list[NamedTimer]]:
     """Return the timers that a request fires, in the order of their due times."""
     if message.id is not None:
-        return [(id_, timer) for id_, timer in _named(group, message) if timer.offset < message.before]
+        named = _named(group, message) + (yield from _keyed(group, message))
+        return sorted([one for one in named if one[1].offset < message.before], key=lambda one: firing_key(*one))
     frozen = group.machine.timers.by_id.freeze()
     found: list[NamedTimer] = []
     for key in frozen.in_order((message.topic,)):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
 from heapq import merge
@@ -44,11 +44,12 @@ from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import request_entry
 from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timer_keys import key_of, name_holders, own_id, public_id
-from corgi.core.state.timer_table import id_of
+from corgi.core.state.timer_keys import key_of, keyed_holders, name_holders, own_id, public_id
+from corgi.core.state.timer_table import Timer, id_of
 from corgi.core.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
+CANCELLED_PER_COMMAND = 1_000  # timers with one name
 _DUPLICATE = BY_CODE["duplicate"].number
 _DEDUP_IDS_FULL = BY_CODE["too-many-dedup-ids"].number
 
@@ -184,28 +185,30 @@ class DelayRequests(Service):
             offset = max(pending.values())
         if message.find:
             return d.CancelTimerReply(OK, "", offset)
-        timers = {holder: at for holder, at in pending.items() if at <= offset}
-        timers = timers or {key: offset}  # its guard fails, and the ID shows whether the request is a repetition
-        endings = await self._notices.write_for_timers(
-            group, message.topic, timers, Notice(CANCELLED), before=offset + 1
-        )
-        outcome = await self._end_named(message, group, timers, offset, endings, remember=True)
-        if outcome.error == _DEDUP_IDS_FULL:
-            outcome = await self._end_named(message, group, timers, offset, endings, remember=False)
-        if outcome.error == UNSETTLED and len(timers) > 1:
-            raise CorgiError("unsettled", "one of the timers has just ended")
-        if outcome.error == UNSETTLED:
-            raise CorgiError("timer-over")
-        if outcome.error not in (OK, _DUPLICATE):
-            raise error_from_number(outcome.error)
+        holders = [(holder, at) for holder, at in pending.items() if at <= offset]
+        holders = holders or [(key, offset)]  # its guard fails, and the ID shows whether the request is a repetition
+        for first in range(0, len(holders), CANCELLED_PER_COMMAND):
+            timers = dict(holders[first : first + CANCELLED_PER_COMMAND])
+            endings = await self._notices.write_for_timers(
+                group, message.topic, timers, Notice(CANCELLED), before=offset + 1
+            )
+            is_last = first + len(timers) == len(holders)
+            outcome = await self._end_named(message, group, timers, offset, endings, remember=is_last)
+            if outcome.error == _DEDUP_IDS_FULL:
+                outcome = await self._end_named(message, group, timers, offset, endings, remember=False)
+            if outcome.error == UNSETTLED and len(holders) > 1:
+                raise CorgiError("unsettled", "one of the timers has just ended")
+            if outcome.error == UNSETTLED:
+                raise CorgiError("timer-over")
+            if outcome.error not in (OK, _DUPLICATE):
+                raise error_from_number(outcome.error)
         return d.CancelTimerReply(OK, "")
 
     async def _pending_with_name(self, group: GroupId, key: bytes, wait_s: float) -> dict[bytes, Offset]:
         """Return the offsets in `__delay` of the pending timers that have a key's name, by their own keys."""
-        status = await self._queries.query_one(TIMER, group, key, wait_s)
-        if status is not None and status.holders is not None:
-            return {holder.key: holder.offset for holder in status.holders}
-        return {} if status is None or status.offset is None else {key: status.offset}
+        statuses = await self._queries.query(None, TIMER, {group: key}, wait_s)
+        statuses.check()
+        return {holder.key: holder.offset for status in statuses.all() for holder in status.holders or ()}
 
     async def _end_named(
         self,
@@ -299,7 +302,8 @@ class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The status of one timer. All but ``cancelled`` are None if it has ended.
 
-    ``holders`` has the result of ``name_holders`` for a named timer.
+    ``holders`` has the result of ``name_holders`` for a named timer. A further row follows for each of its
+    ``keyed_holders``.
     """
 
     due_ms: int | None
@@ -309,7 +313,7 @@ class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     holders: tuple[NameHolder, ...] | None = None
 
 
-def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
+def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus | None]:
     timers = group.machine.timers
     pending = timers.by_id.get(id_)
     cancelled = bool(timers.history.cancelled(id_))
@@ -318,14 +322,23 @@ def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
         yield TimerStatus(None, cancelled, holders=holders)
     else:
         yield TimerStatus(pending.due_ms, cancelled, pending.topic, pending.offset, holders)
+    if holders is not None:
+        for found in keyed_holders(timers.by_id, id_, _partitions_of(group, id_)):
+            yield None if found is None else TimerStatus(None, False, holders=(_holder(*found),))
 
 
 def _holders(group: PaxosGroup, key: bytes) -> tuple[NameHolder, ...] | None:
     if not (is_partition_id(key) or is_named(key)):
         return None
-    partitions = group.machine.open_partitions.get(TopicId(timer_topic(key)), ())
-    found = name_holders(group.machine.timers.by_id, key, partitions)
-    return tuple([NameHolder(holder, timer.offset, timer.due_ms) for holder, timer in found])
+    return tuple([_holder(*one) for one in name_holders(group.machine.timers.by_id, key, _partitions_of(group, key))])
+
+
+def _holder(key: bytes, timer: Timer) -> NameHolder:
+    return NameHolder(key, timer.offset, timer.due_ms)
+
+
+def _partitions_of(group: PaxosGroup, key: bytes) -> Iterable[int]:
+    return group.machine.open_partitions.get(TopicId(timer_topic(key)), ())
 
 
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)

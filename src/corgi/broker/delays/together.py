@@ -12,7 +12,6 @@ from collections.abc import Awaitable
 from hashlib import blake2b
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
@@ -22,6 +21,7 @@ from corgi.broker.access.declarations import handles
 from corgi.broker.delays import rules
 from corgi.broker.delays.deduplication import DUPLICATE, PUBLISHED
 from corgi.broker.delays.requests import TIMER, NameHolder, check_repeatable
+from corgi.broker.delays.timer_names import TimerNames
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
 from corgi.broker.service.end_notices import Append, EndNotices, Notice
@@ -34,7 +34,7 @@ from corgi.broker.service.validation import check_capacity, check_plain_batch, c
 from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import ID_BYTES, DedupEntry
-from corgi.core.state.timer_keys import new_key, public_id
+from corgi.core.state.timer_keys import public_id
 from corgi.core.state.timers import encode_ended, encode_timer
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply, StoredBatch, TimedBatch
@@ -60,7 +60,10 @@ class _Part(NamedTuple):
 class PublishingTogether(Service):
     """Serves PublishTogether."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries, notices: EndNotices) -> None:
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, queries: Queries, notices: EndNotices, names: TimerNames
+    ) -> None:
+        self._names = names
         self._host = host
         self._router = router
         self._queries = queries
@@ -99,12 +102,12 @@ class PublishingTogether(Service):
             batch = payload[position : position + wanted.length]
             position += wanted.length
             check_plain_batch(batch)
-            timer = b""
+            route, timer = self._router.to_publish(wanted.topic, wanted.partition), b""
             if wanted.timer_name:
-                timer = new_key(wanted.topic, wanted.partition, wanted.timer_name, levels.SERVED)
+                timer = self._names.new_key(route.group, wanted.topic, wanted.partition, wanted.timer_name, batch)
             elif wanted.is_delayed:
                 timer = _digest(b"%d/%b" % (len(parts), message.token), TOKEN_BYTES)
-            parts.append(_Part(wanted, self._router.to_publish(wanted.topic, wanted.partition), bytes(batch), timer))
+            parts.append(_Part(wanted, route, bytes(batch), timer))
         return parts
 
     async def _store(
@@ -112,6 +115,11 @@ class PublishingTogether(Service):
     ) -> PublishTogetherReply:
         replaced = await self._replaced(group, parts, wait_s)
         endings: list[Append] = []
+        kept = [part for part in parts if part.wanted.timer_name and not part.wanted.replace]
+        if any(self._names.candidate(group, part.timer) for part in kept) and (  # the state would not refuse it
+            earlier := await self._earlier_result(group, parts, entry, wait_s)
+        ):
+            return earlier
         if noticed := [(topic, holder) for topic, holder in replaced if self._notices.are_wanted(topic)]:
             # A request that will be refused must write no notice, least of all for the timer of its earlier attempt.
             if (earlier := await self._earlier_result(group, parts, entry, wait_s)) is not None:
@@ -163,7 +171,9 @@ class PublishingTogether(Service):
 
     async def _holders(self, group: GroupId, part: _Part, wait_s: float) -> tuple[NameHolder, ...]:
         status = await self._queries.query_one(TIMER, group, part.timer, wait_s)
-        return () if status is None else status.holders or ()
+        holders = () if status is None else status.holders or ()
+        earlier = await self._names.earlier(group, part.timer, wait_s)
+        return holders if earlier is None else (*holders, earlier)
 
 
 def _append(group: GroupId, part: _Part, date_ms: int, now_ms: int) -> tuple[TopicId, int, Buffer]:

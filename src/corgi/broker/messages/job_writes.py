@@ -8,7 +8,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import job_state
+from corgi.base import job_state, levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.command import CommandKind
 from corgi.base.declarations import for_standby
@@ -17,7 +17,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item, JobEntry
 from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named
+from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name, without_key
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_controls
 from corgi.base.records import encode_batch, read_batch
@@ -87,8 +87,7 @@ class JobWrites(Service):
         topic, now_ms = TopicId(entry.topic), self._host.wall_ms()
         records: dict[bytes, tuple[bytes, bytes | None, tuple[()], int]] = {}
         for timer in [item for item in entry.items if isinstance(item, CopiedTimer)]:
-            if len(timer.id) > TIMER_NAME_BYTES_MAX if timer.named else is_named(timer.id):
-                raise CorgiError("invalid-argument", "a timer has an invalid id")
+            self._check_id(group, timer)
             id_ = new_key(topic, entry.partition, timer.id, group.level) if timer.named else timer.id
             if timer.named and not is_topic_key(id_):
                 records.update({key: (key, None, (), now_ms) for key in _earlier_keys(group, id_)})
@@ -99,6 +98,13 @@ class JobWrites(Service):
                 check_plain_batch(memoryview(timer.batch))
                 records[id_] = timer_record(id_, timer.due_ms, topic, entry.partition, timer.batch, now_ms)
         return encode_batch(list(records.values())) if records else b""
+
+    def _check_id(self, group: PaxosGroup, timer: CopiedTimer) -> None:
+        name = timer_name(without_key(named_timer_id(0, timer.id))) or b""
+        if len(name) > TIMER_NAME_BYTES_MAX if timer.named else is_named(timer.id):
+            raise CorgiError("invalid-argument", "a timer has an invalid id")
+        if timer.named and len(timer.id) > TIMER_NAME_BYTES_MAX:  # Until level 11: a shorter one is a valid name.
+            self._host.require_level(group.level, levels.KEYED_TIMER_NAMES, "long names of timers with keys")
 
     def _stored(self, client: ClientSession, entry: JobEntry, length: int) -> JobEntry:
         topic = TopicId(entry.topic)

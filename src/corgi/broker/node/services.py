@@ -33,6 +33,7 @@ from corgi.broker.delays.schedule_moves import SCHEDULE_COPIES, ScheduleMoves
 from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
 from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.delays.splitting import Splitter
+from corgi.broker.delays.timer_names import TimerNames
 from corgi.broker.delays.together import PublishingTogether
 from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.key_index.first_values import FirstValues
@@ -342,7 +343,8 @@ class Services:
         self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
         schedules = ScheduleRequests(node, self.router, self.queries, self.users)
         self.replanning = Replanning(node)
-        self.deduplication = Deduplication(node, self.router, self.queries)
+        self.timer_names = TimerNames(node, node.values.read)
+        self.deduplication = Deduplication(node, self.router, self.queries, self.timer_names)
         self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
         self.mirrors = Mirrors(
             node, self.router, self.barriers, self.led_partitions.in_flight, self.transactions.prepared.waiting_since
@@ -455,7 +457,7 @@ class Services:
             self.splitter,
             EarlyRelease(node, self.router, self.delivering),
             self.deduplication,
-            PublishingTogether(node, self.router, self.queries, self.end_notices),
+            PublishingTogether(node, self.router, self.queries, self.end_notices, self.timer_names),
             schedules,
             Takeovers(node, self.led_partitions, self.queues, schedules, _may_write, self._audit),
             self.scheduler,

@@ -14,7 +14,14 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, as_partition_id, is_named, named_timer_id, timer_name
+from corgi.base.origin_headers import (
+    TIMER_NAME_BYTES_MAX,
+    as_partition_id,
+    is_named,
+    named_timer_id,
+    timer_name,
+    without_key,
+)
 from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
@@ -114,7 +121,7 @@ class Timer:
     @property
     def name(self) -> str | None:
         """The `timer_id` that it was published with, if any."""
-        name = timer_name(timer_parts(self.id)[2])
+        name = timer_name(without_key(timer_parts(self.id)[2]))
         return None if name is None else name.decode(errors="replace")
 
     @property
@@ -255,7 +262,7 @@ class Timers:
         failure = CorgiError("timer-over", f"{topic} has no pending timer {id!r}")
         for partition in range(route.partitions):
             try:
-                await fire_timer(self._shell, route, partition, id_)
+                await _fire_any(self._shell, route, partition, id_)
                 fired = True
             except CorgiError as error:
                 if error.code == "outcome-unknown":
@@ -370,6 +377,11 @@ async def fire_all_timers(shell: Shell, route: TopicRoute, group: str = "") -> i
 
 async def fire_timer(shell: Shell, route: TopicRoute, partition: int, id_: bytes, offset: int = -1) -> None:
     """Fire one timer. ``offset`` is as for ``cancel_timer``."""
+    await _fire_any(shell, route, partition, as_partition_id(id_) if is_named(id_) else id_, offset)
+
+
+async def _fire_any(shell: Shell, route: TopicRoute, partition: int, id_: bytes, offset: int = -1) -> None:
+    """Fire the timer with an id or, for a topic's id, those of all keys in the partition."""
     ask = partial(ask_for, shell, kind=FireTimersReply, group=int(route.groups[partition]), timeout_s=FIRE_S)
 
     async def find() -> int:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import FIRST_OFFSET, TOKEN, TOKEN_CHARACTERS, offset_in, token_of
+from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.base.records import Header
 from corgi.client.messages import Message
 from corgi.client.transport.shell import Shell
@@ -23,7 +24,7 @@ _TOPIC = r"([A-Za-z0-9._-]{1,249})"
 _PARTITION = _TOPIC + r"/([0-9]{1,5})"
 _UNLOCATED = re.compile(_TOPIC + _TOKEN)
 _STORED = re.compile(_PARTITION + r"@([0-9]{1,18})" + _TOKEN)
-_DELAYED = re.compile(_PARTITION + r"/((?:[0-9a-f]{2}){1,64})" + _TOKEN + r"~([0-9]{1,18})")
+_DELAYED = re.compile(_PARTITION + f"/((?:[0-9a-f]{{2}}){{1,{TIMER_ID_BYTES_MAX}}})" + _TOKEN + r"~([0-9]{1,18})")
 
 
 class JobAddress(NamedTuple):

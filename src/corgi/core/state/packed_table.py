@@ -115,12 +115,12 @@ class PackedTable:
         """Return the records that start with ``prefix`` in the buckets for ids with this CRC-32."""
         return [record for one in self._by_length.values() for record in one.starting_with(prefix, hashed)]
 
-    def scan(self) -> Iterator[list[bytes]]:
+    def scan(self, id_bytes_min: int = 0) -> Iterator[list[bytes]]:
         """Yield current records, a few buckets at a time. The table may change in between.
 
         A record that is in the table all the time is yielded at least once.
         """
-        for one in list(self._by_length.values()):
+        for one in [one for length, one in self._by_length.items() if length >= id_bytes_min]:
             yield from one.scan()
 
     def trim_bucket(self, id_bytes: int, number: int, below: bytes) -> int:

@@ -7,14 +7,15 @@ An id has two forms (``base.origin_headers``), which released SDKs parse alike:
 - A partition's id is valid together with a partition number, which every request carries. The key is this id, followed
   by that number.
 
-Any other id is its own key.
+From feature level 11, the name in a partition's id ends with a digest of the message's key, if that has one. It is
+then another name, except that a topic's id also means it (``keyed_holders``). Any other id is its own key.
 
 Invariant: a partition has at most one pending timer with a name, under either key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from corgi.base import levels, mirrors
 from corgi.base.origin_headers import (
@@ -25,9 +26,8 @@ from corgi.base.origin_headers import (
     named_timer_id,
     timer_name,
 )
+from corgi.core.state.keyed_timers import PARTITION_BYTES
 from corgi.core.state.timer_table import NamedTimer, TimerTable
-
-PARTITION_BYTES = 2
 
 
 def new_key(topic: int, partition: int, name: bytes, level: levels.Level) -> bytes:
@@ -78,6 +78,12 @@ def name_holders(pending: TimerTable, key: bytes, partitions: Iterable[int] = ()
     partition = int.from_bytes(key[-PARTITION_BYTES:], "big")
     found = _pending(pending, [key, as_topic_id(public_id(key))])
     return [(holder, timer) for holder, timer in found if timer.partition == partition]
+
+
+def keyed_holders(pending: TimerTable, key: bytes, partitions: Iterable[int]) -> Iterator[NamedTimer | None]:
+    """Yield the timers that a topic's key means beside its ``name_holders``, or None to pause."""
+    for partition in list(partitions) if is_topic_key(key) else ():
+        yield from pending.keyed(partition_key(key, partition))
 
 
 def _pending(pending: TimerTable, keys: Iterable[bytes]) -> list[NamedTimer]:

@@ -18,6 +18,7 @@ from zlib import crc32
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.tuples import new
+from corgi.core.state.keyed_timers import KEYED_BYTES_MIN, KeyedTimers
 from corgi.core.state.packed_table import BucketRun, FrozenTable, PackedTable, find_field
 from corgi.core.state.timer_order import ENTRY_BYTES, TIME_BYTES, TimerOrder
 
@@ -108,10 +109,11 @@ class FrozenTimers(NamedTuple):
 class TimerTable:
     """A mapping from ids to pending timers. ``counts`` has the number of timers of each topic that has any.
 
-    Loading a snapshot does no work per timer. The first pages that are listed afterwards complete the orders.
+    Loading a snapshot does no work per timer. The first pages that are listed afterwards complete the orders, and
+    the first search by name completes that index.
     """
 
-    __slots__ = ("_orders", "_oversized", "_table", "_unordered", "counts")
+    __slots__ = ("_keyed", "_orders", "_oversized", "_table", "_unindexed", "_unordered", "counts")
 
     def __init__(self) -> None:
         self._table = PackedTable(_HEAD_BYTES)
@@ -119,6 +121,8 @@ class TimerTable:
         self.counts: dict[TopicId, int] = {}
         self._orders: defaultdict[TopicId, TimerOrder] = defaultdict(TimerOrder)
         self._unordered: Iterator[list[bytes]] | None = None  # yields the records that the orders may lack
+        self._keyed = KeyedTimers()
+        self._unindexed: Iterator[list[bytes]] = iter(())  # yields the records that ``_keyed`` may lack
 
     def __len__(self) -> int:
         return len(self._table)
@@ -141,6 +145,8 @@ class TimerTable:
         head = _head(timer)
         self._table.add(head, id_)
         self._orders[topic].add(_entry(head, id_))
+        if len(id_) >= KEYED_BYTES_MIN:
+            self._keyed.add(id_)
         self.counts[topic] = self.counts.get(topic, 0) + 1
 
     def has_any(self, ids: Sequence[bytes]) -> bool:
@@ -166,10 +172,22 @@ class TimerTable:
         timer = _timer(record, self._oversized)
         self._oversized.pop(id_, None)
         self._orders[timer.topic].discard(_entry(record, id_))
+        if len(id_) >= KEYED_BYTES_MIN:
+            self._keyed.discard(id_)
         self.counts[timer.topic] -= 1
         if not self.counts[timer.topic]:
             del self.counts[timer.topic], self._orders[timer.topic]
         return timer
+
+    def keyed(self, plain: bytes) -> Iterator[NamedTimer | None]:
+        """Yield the timers whose ``plain_key`` this is, except that one, or None to pause."""
+        for records in self._unindexed:
+            for record in records:
+                self._keyed.add(id_of(record))
+            yield from repeat(None, 1 + len(records))
+        for key in self._keyed.candidates(plain):
+            timer = self.get(key)
+            yield None if timer is None else (key, timer)
 
     def page(self, topics: Collection[TopicId], after: bytes = b"") -> Iterator[tuple[bytes, Timer] | None]:
         """Yield the firing keys above ``after`` with their timers, in order, or None to pause.
@@ -224,6 +242,7 @@ class TimerTable:
         for run in runs:
             self._table.load(run)
             self._unordered = self._table.scan()
+            self._unindexed = self._table.scan(KEYED_BYTES_MIN)
         self._oversized.update(oversized)
         self.counts.update(counts)
 

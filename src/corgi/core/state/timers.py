@@ -10,7 +10,8 @@ cancellation came too late.
 
 An id that the application has named (``base.origin_headers``) is not remembered, so it can be used again at once. A
 deduplication entry protects its request against retries instead, and the TIMERS_AT guard protects its successor
-against a late release or cancellation. From feature level 7 a name applies to one partition (``timer_keys``).
+against a late release or cancellation. From feature level 7 a name applies to one partition, and from level 11 to
+one message key (``timer_keys``).
 
 A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its
 predecessor. It is refused unless the predecessor was stored first and is not due later.
@@ -34,8 +35,9 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
-from corgi.base.origin_headers import is_named
-from corgi.base.records import Header, encode_batch, read_batch
+from corgi.base.origin_headers import is_named, without_key
+from corgi.base.records import Header, encode_batch, iter_batch, read_batch
+from corgi.core.state.keyed_timers import plain_key
 from corgi.core.state.timer_history import Ended, TimerHistory
 from corgi.core.state.timer_keys import is_topic_key, name_holders, public_id
 from corgi.core.state.timer_parts import POSITION_BYTES, part_ids
@@ -89,7 +91,7 @@ def encode_split(timers: Iterable[tuple[bytes, int]], timestamp_ms: int) -> byte
 
 
 def is_valid_key(key: bytes) -> bool:
-    return 0 < len(key) <= ID_BYTES_MAX or 0 < len(public_id(key)) <= ID_BYTES_MAX
+    return 0 < len(key) <= ID_BYTES_MAX or 0 < len(without_key(public_id(key))) <= ID_BYTES_MAX
 
 
 def is_splittable(id_: bytes) -> bool:
@@ -130,6 +132,11 @@ def is_cancellation(record: DecodedRecord) -> bool:
 def message_of(record: Buffer) -> memoryview:
     """Return the batch in the value of a timer's record."""
     return memoryview(record)[_HEAD.size :]
+
+
+def message_key(batch: Buffer) -> bytes | None:
+    """Return the key to which a timer's name applies: that of its first message. Raises CorgiError."""
+    return next((record.key for record in iter_batch(batch, checked=True)), None)
 
 
 class Timers:
@@ -193,7 +200,7 @@ class Timers:
                     started += self._stage_parts(id_, part_count(record), changes, parts)
                 continue
             if level >= levels.PARTITION_TIMER_NAMES and is_named(id_):
-                self._check_name(id_)
+                self._check_name(id_, value, level)
             due_ms, topic, partition = _HEAD.unpack_from(value)
             if record.headers and level >= levels.ORDERED_TIMERS:
                 self._check_predecessor(record.headers, due_ms)
@@ -297,8 +304,9 @@ class Timers:
         else:
             self.renewed = True
 
-    def _check_name(self, key: bytes) -> None:
-        if is_topic_key(key):
+    def _check_name(self, key: bytes, record: Buffer, level: Level) -> None:
+        must_be_keyless = level >= levels.KEYED_TIMER_NAMES and plain_key(key) == key
+        if is_topic_key(key) or (must_be_keyless and message_key(message_of(record)) is not None):
             raise CorgiError("unsettled", "the timer was named under an earlier feature level")
         if name_holders(self.by_id, key):
             raise CorgiError("unsettled", "the timer exists already")

@@ -1,0 +1,63 @@
+"""The key of a new named timer, and the timer from before feature level 11 that already has its name and key.
+
+Such an earlier timer has only its name in the state, so its message is read to find its key. None starts once the level
+is active, so a replica that has applied the level knows them all.
+"""
+
+from __future__ import annotations
+
+from corgi.base import levels
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.ids import DELAY, GroupId, TopicId
+from corgi.base.origin_headers import keyed_name, named_timer_id, without_key
+from corgi.broker.delays.requests import NameHolder
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.job_reader import TimerReader
+from corgi.broker.service.waits import barrier
+from corgi.core.delivery.ports import ReadValue
+from corgi.core.state.keyed_timers import plain_key
+from corgi.core.state.timer_keys import name_holders, new_key, public_id
+from corgi.core.state.timer_table import NamedTimer
+from corgi.core.state.timers import message_key
+
+
+class TimerNames:
+    """See the module."""
+
+    def __init__(self, host: ServiceHost, read: ReadValue) -> None:
+        self._host = host
+        self._read = read
+
+    def new_key(self, home: GroupId, topic: TopicId, partition: int, name: bytes, batch: Buffer) -> bytes:
+        """Return the key under which a batch is stored with this name. Raises CorgiError."""
+        if without_key(id_ := named_timer_id(topic, name)) != id_:
+            raise CorgiError("invalid-argument", "the name of a timer must be UTF-8 text")
+        level = self._host.groups[home].level
+        if level >= levels.KEYED_TIMER_NAMES:  # Until level 11: a name applies to all keys of a partition.
+            name = keyed_name(name, message_key(batch))
+        return new_key(topic, partition, name, level)
+
+    def candidate(self, home: GroupId, key: bytes) -> NamedTimer | None:
+        """Return the pending timer that may be the ``earlier`` one for a new key. Raises "not-leader"."""
+        if (plain := plain_key(key)) == key:
+            return None
+        group = self._host.groups[home]
+        if not group.is_serving or group.machine.level < levels.KEYED_TIMER_NAMES:
+            raise CorgiError("not-leader", "another node leads the partition")
+        return next(iter(name_holders(group.machine.timers.by_id, plain)), None)
+
+    async def earlier(self, home: GroupId, key: bytes, wait_s: float) -> NameHolder | None:
+        """Return the pending timer that would have this key, had it started at feature level 11."""
+        if self.candidate(home, key) is None:
+            return None
+        await barrier(self._host, home, timeout_s=wait_s)
+        if (found := self.candidate(home, key)) is None:
+            return None
+        holder, timer = found
+        log = self._host.groups[home].machine.partitions[DELAY, int(home)]
+        stored = await TimerReader(self._host, self._read, home, log, timer.topic).timer_at(timer.offset, holder)
+        if stored is None or not stored.jobs:
+            return None
+        is_same = keyed_name(without_key(public_id(key)), stored.jobs[0][0]) == public_id(key)
+        return NameHolder(holder, timer.offset, timer.due_ms) if is_same else None
