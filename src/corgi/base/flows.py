@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.decoding import decode_or_none
-from corgi.base.job_results import RESULT_BYTES_MAX, TOKEN_CHARACTERS
+from corgi.base.job_results import RESULT_BYTES_MAX, SUPPLEMENT_BYTES_MAX, TOKEN_CHARACTERS
 from corgi.base.limits import MIB, PARTITIONS_MAX, TOPIC_NAME_MAX
 
 STEPS_MAX = 10_000  # of one flow; each child counts as one
@@ -60,10 +60,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     generation: int = 0
     state: Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)] = ""
     time_ms: int = 0
+    supplement: Annotated[bytes, Meta(max_length=SUPPLEMENT_BYTES_MAX)] = b""  # of the value; stored as a header
 
     @property
     def size(self) -> int:
-        return len(self.value or b"")
+        return len(self.value or b"") + len(self.supplement)
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):

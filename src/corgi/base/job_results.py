@@ -29,9 +29,11 @@ ENDING = "corgi-ending"  # on a record under ``ending_key``: the job's state
 KIND = "corgi-result"  # on a result that has no value: one of the next two
 NO_VALUE = b"none"
 NOT_STARTED = b"expired"
+SUPPLEMENT = "corgi-supplement"  # on any record with a typed value: what its encoding lacks, which only SDKs read
 
 TOKEN_CHARACTERS = 24
 RESULT_BYTES_MAX = 512 * KIB
+SUPPLEMENT_BYTES_MAX = 256 * KIB
 PROGRESS_BYTES_MAX = 4 * KIB
 BATCH_JOBS_MAX = 100_000
 COPIES_MAX = 10_000  # of one job, whose offsets are recorded
@@ -85,6 +87,11 @@ def token_of(headers: Iterable[Header]) -> bytes | None:
     token = dict(headers).get(TOKEN)
     is_valid = token is not None and len(token) == TOKEN_CHARACTERS and not token.strip(b"0123456789abcdef")
     return token if is_valid else None
+
+
+def supplement_in(headers: Iterable[Header]) -> bytes:
+    """Return the supplement of a record's value, or b"". One that is too long is cut, so that its reader fails."""
+    return (dict(headers).get(SUPPLEMENT) or b"")[:SUPPLEMENT_BYTES_MAX]
 
 
 def member_token(secret: bytes, position: int) -> bytes:

@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, Literal, TypeVar, cast
+from functools import cache, lru_cache, partial
+from math import isfinite
+from numbers import Integral, Real
+from types import UnionType
+from typing import Any, Generic, Literal, TypeVar, cast, get_origin
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.values.comparison import compare
+from corgi.client.values.exactness import exactness_test
+from corgi.client.values.parts import RefusalError, is_model, is_record, parts_of
+from corgi.client.values.supplements import facts_of, restored, with_facts
 
 V = TypeVar("V")
 Format = Literal["json", "msgpack"]
-_WRITTEN = (dict, list, tuple, set, frozenset)  # subclasses of these can be encoded, though not decoded
+Encode = Callable[[Any], bytes]
+_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, RecursionError)
+_HINT = "compare the value with its declared type; in place of an ORM's row, pass its primary key"
+# The classes whose subclasses can be declared, each with the classes that its encoding has without a type.
+_READ_AS: dict[type, type | UnionType] = {
+    str: str, int: int, float: int | float, dict: dict, list: list, tuple: list, set: list, frozenset: list,
+}  # fmt: skip
 
 
 class Codec(Generic[V]):
@@ -23,7 +37,7 @@ class Codec(Generic[V]):
         encode: Converts a value to bytes.
         decode: Converts bytes to a value.
 
-    A ``TypeError``, ``ValueError`` or msgspec error in either function is raised as CorgiError "codec".
+    A ``TypeError``, ``ValueError``, ``RecursionError`` or msgspec error in either is raised as CorgiError "codec".
     """
 
     __slots__ = ("_decode", "_encode", "name")
@@ -36,64 +50,156 @@ class Codec(Generic[V]):
     def encode(self, value: V) -> bytes:
         try:
             return self._encode(value)
-        except (msgspec.MsgspecError, TypeError, ValueError) as error:
+        except _ERRORS as error:
             raise CorgiError("codec", f"cannot encode the value as {self.name}: {error}") from error
 
     def decode(self, data: bytes) -> V:
         try:
             return self._decode(data)
-        except (msgspec.MsgspecError, TypeError, ValueError) as error:
+        except _ERRORS as error:
             raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
 
 
 def codec_for(type_: type[V], format_: Format) -> Codec[V]:
-    """Return the codec for a type. Raises "codec" if the type is unsupported.
+    """Return the codec for a type, which refuses a value that would not arrive equal. Raises "codec" for the type.
 
     bytes pass through and str is UTF-8. Other types use msgspec: structs, dataclasses, attrs classes, dicts, lists and
     numbers. Pydantic models, on their own or nested in those, use their own methods.
     """
     if type_ is bytes:
-        return cast("Codec[V]", Codec[bytes]("bytes", bytes, bytes))
+        return cast("Codec[V]", Codec[bytes]("bytes", _as_bytes, bytes))
     if type_ is str:
         return cast("Codec[V]", Codec[str]("text", str.encode, bytes.decode))
-    name = getattr(type_, "__name__", str(type_))
+    if format_ not in ("json", "msgpack"):
+        raise CorgiError("invalid-argument", f'format is "json" or "msgpack", not {format_!r}')
+    return _TypedCodec(type_, format_)
+
+
+def encode_undeclared(value: object) -> bytes:
+    """Return the JSON of a value whose type only its reader declares. Raises "codec"."""
+    return _undeclared().encode(value)
+
+
+class _TypedCodec(Codec[V]):
+    """An encoding that it returns or takes may have a supplement."""
+
+    __slots__ = ("_encoders", "_is_exact", "_with_offsets")
+
+    def __init__(self, type_: Any, format_: Format) -> None:
+        name = getattr(type_, "__name__", str(type_))
+        module: Any = msgspec.json if format_ == "json" else msgspec.msgpack
+        try:
+            with DECODER_LOCK:
+                info = msgspec.inspect.type_info(type_)
+                decoder = module.Decoder(type_, dec_hook=_read_custom)
+            _check_supported(info)
+        except (TypeError, NameError) as error:
+            raise CorgiError("codec", f"msgspec cannot handle {name}: {error}") from error
+        # A model's usual form comes first, since readers in other languages may use its computed fields.
+        hooks = [partial(_write_custom, round_trip=round_trip) for round_trip in (False, True)]
+        self._encoders: list[Encode] = [module.Encoder(enc_hook=hook).encode for hook in hooks]
+        self._is_exact = exactness_test(info)
+        self._with_offsets = format_ == "msgpack"
+        super().__init__(f"{name} in {'JSON' if format_ == 'json' else format_}", self._encoders[0], decoder.decode)
+
+    def encode(self, value: V) -> bytes:
+        try:
+            return self._encode(value) if self._is_exact(value) else self._encode_compared(value)
+        except RefusalError as refusal:
+            raise CorgiError("codec", f"cannot encode the value as {self.name}: {refusal}", hint=refusal.hint) from None
+        except Exception as error:  # also from the validators, serialisers and comparisons of the application
+            raise CorgiError("codec", f"cannot encode the value as {self.name}: {error}", hint=_HINT) from error
+
+    def decode(self, data: bytes) -> V:
+        try:
+            value = self._decode(data)
+            return value if type(data) is bytes else cast("V", restored(value, data))
+        except _ERRORS as error:
+            raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
+
+    def _encode_compared(self, value: V) -> bytes:
+        facts = facts_of(value, with_offsets=self._with_offsets)
+        usual, for_round_trip = self._encoders
+        data = usual(value)
+        try:
+            return self._compared(value, with_facts(data, facts), usual)
+        except (RefusalError, *_ERRORS):
+            if (other := for_round_trip(value)) == data:
+                raise
+        return self._compared(value, with_facts(other, facts), for_round_trip)
+
+    def _compared(self, value: V, data: bytes, encode: Encode) -> bytes:
+        """Return the encoding that ``encode`` has made, unless a reader would get another value from it."""
+        compare(value, restored(self._decode(data), data))
+        return data
+
+
+class _UndeclaredCodec(_TypedCodec[Any]):
+    """It compares each record as its own class. The reader's type decides the meaning of the other parts."""
+
+    def _compared(self, value: Any, data: bytes, encode: Encode) -> bytes:
+        self._compare_records(value, encode)
+        return data
+
+    def _compare_records(self, value: Any, encode: Encode) -> None:
+        if isinstance(value, float) and not isfinite(value):
+            compare(value, None)
+        if is_record(value) and (own := _codec_of_record(value.__class__)) is not None:
+            own._compared(value, with_facts(encode(value), facts_of(value, with_offsets=False)), encode)
+            return
+        for place, part in (parts_of(value) or {}).items():
+            try:
+                self._compare_records(part, encode)
+            except RefusalError as refusal:
+                raise refusal.at(place) from None
+
+
+@cache
+def _undeclared() -> Codec[Any]:
+    return _UndeclaredCodec(Any, "json")
+
+
+@lru_cache(maxsize=1024)
+def _codec_of_record(cls: type) -> _TypedCodec[Any] | None:
+    """Return None if the class alone does not say how to decode its instances."""
     try:
-        _check(type_)
-        if format_ == "json":
-            with DECODER_LOCK:
-                json = msgspec.json.Decoder(type_, dec_hook=_read_model)
-            return Codec(f"{name} in JSON", msgspec.json.Encoder(enc_hook=_write_model).encode, json.decode)
-        if format_ == "msgpack":
-            with DECODER_LOCK:
-                msgpack: Any = msgspec.msgpack.Decoder(type_, dec_hook=_read_model)
-            return Codec(f"{name} in msgpack", msgspec.msgpack.Encoder(enc_hook=_write_model).encode, msgpack.decode)
-    except TypeError as error:
-        raise CorgiError("codec", f"msgspec cannot handle {name}: {error}") from error
-    raise CorgiError("invalid-argument", f'format is "json" or "msgpack", not {format_!r}')
+        return None if getattr(cls, "__parameters__", ()) else _TypedCodec(cls, "json")
+    except CorgiError:
+        return None
 
 
-def _check(type_: object) -> None:
+def _check_supported(info: msgspec.inspect.Type) -> None:
     """Raise TypeError now, instead of at the first message, for a class that msgspec does not support."""
-    with DECODER_LOCK:
-        info = msgspec.inspect.type_info(type_)
     custom = info.cls if isinstance(info, msgspec.inspect.CustomType) else object
-    if custom is not object and not _is_model(custom) and not issubclass(custom, _WRITTEN):
+    if custom is not object and not is_model(custom) and not issubclass(custom, tuple(_READ_AS)):
         raise TypeError("make it a msgspec.Struct, a dataclass or a pydantic model, or pass codec=corgi.Codec(...)")
 
 
-def _is_model(type_: type) -> bool:
-    """Return whether this is a pydantic model. It checks for the methods, so pydantic is not a dependency."""
-    return hasattr(type_, "model_dump") and hasattr(type_, "model_validate_json")
+def _as_bytes(value: bytes) -> bytes:
+    """``bytes`` alone would turn a number into as many zeros."""
+    return value if type(value) is bytes else bytes(memoryview(value))
 
 
-def _write_model(value: Any) -> Any:
-    if _is_model(type(value)):
-        return value.model_dump(mode="json", by_alias=True)
+def _write_custom(value: Any, *, round_trip: bool) -> Any:
+    if is_model(type(value)):
+        return value.model_dump(mode="json", by_alias=True, round_trip=round_trip)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, Real):  # such as those of NumPy
+        return int(value) if isinstance(value, Integral) else float(value)
     raise TypeError(f"unsupported type {type(value).__name__}")
 
 
-def _read_model(type_: type, value: Any) -> Any:
+def _read_custom(type_: Any, value: Any) -> Any:
     """Validate a pydantic model through JSON, where strict models accept strings for datetimes."""
-    if _is_model(type_):
-        return cast("Any", type_).model_validate_json(msgspec.json.encode(value))
-    raise TypeError(f"unsupported type {type_.__name__}")
+    cls = get_origin(type_) or type_
+    if is_model(cls):
+        return cls.model_validate_json(msgspec.json.encode(value))
+    if isinstance(value, cls):
+        return value
+    if issubclass(cls, dict) and isinstance(value, dict):
+        (mapping := cls()).update(value)  # the first argument of a defaultdict is its factory
+        return mapping
+    if any(issubclass(cls, base) and isinstance(value, read) for base, read in _READ_AS.items()):
+        return cls(value)
+    raise TypeError(f"cannot read {type(value).__name__} as {cls.__name__}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from typing import Any, Generic, TypeVar, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
@@ -14,8 +14,6 @@ from corgi.client.arguments import (
     Read,
     StartAt,
     Time,
-    as_bytes,
-    header_list,
     start_at,
     topic_name,
 )
@@ -43,6 +41,7 @@ from corgi.client.publish.publishing import DelayedPublishOptions, Item, Key, Pu
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.publish.timers import Timer
 from corgi.client.typed_jobs import JobTopic
+from corgi.client.values.supplements import Supplemented, headers_for, message_with, value_of
 
 V = TypeVar("V")
 R = TypeVar("R")
@@ -72,7 +71,10 @@ class Topic(Generic[V]):
     ) -> Timer: ...
     async def publish(self, value: V | None, **options: Any) -> Receipt | Timer:
         """Like `Corgi.publish`. Also raises `codec` if the value cannot be encoded."""
-        outcome: Receipt | Timer = await self._mq.publish(self.name, self._encode(value), **options)
+        encoded = self._encode(value)
+        if (headers := headers_for(encoded, options.get("headers"))) is not None:
+            options["headers"] = headers
+        outcome: Receipt | Timer = await self._mq.publish(self.name, encoded, **options)
         return outcome
 
     def publish_nowait(
@@ -88,11 +90,12 @@ class Topic(Generic[V]):
         expires: Expiry | None = None,
     ) -> PendingReceipt:
         """Like `Corgi.publish_nowait`. Also raises `codec` if the value cannot be encoded."""
+        encoded = None if value is None else self._codec.encode(value)
         return self._mq.publish_nowait(
             self.name,
-            self._encode(value),
+            encoded,
             key=key,
-            headers=headers,
+            headers=headers_for(encoded, headers) if headers is not None or type(encoded) is Supplemented else None,
             timestamp=timestamp,
             partition=partition,
             acks=acks,
@@ -109,7 +112,7 @@ class Topic(Generic[V]):
     ) -> Outcomes:
         """Like `Corgi.publish_many`. An invalid value raises `codec`, `in_doubt` if earlier ones were published."""
         check_items(items)
-        encoded = self._encode_each_async(items) if isinstance(items, AsyncIterable) else self._encode_each(items)
+        encoded = self._encode_each_async(items) if isinstance(items, AsyncIterable) else map(self._encode_item, items)
         return await self._mq.publish_many(self.name, encoded, acks=acks, return_errors=return_errors)
 
     @overload
@@ -233,8 +236,7 @@ class Topic(Generic[V]):
         Raises:
             CorgiError: `codec` if the value cannot be encoded.
         """
-        fields = () if headers is None else tuple(header_list(headers))
-        return Message(topic=self.name, key=as_bytes(key, "key"), value=self._encode(value), headers=fields)
+        return message_with(self._encode(value), key, headers, self.name)
 
     def decoded(self, message: Message[bytes]) -> Message[V]:
         """Decode a message that was read from this topic as bytes.
@@ -248,8 +250,9 @@ class Topic(Generic[V]):
         Raises:
             CorgiError: `codec`, with the message's partition and offset.
         """
+        data = value_of(message.value, message.headers) if message.headers else message.value
         try:
-            value = None if message.value is None else self._codec.decode(message.value)
+            value = None if data is None else self._codec.decode(data)
         except CorgiError as error:
             raise CorgiError("codec", f"{location(message)}: {error.message}") from error
         return Message(
@@ -267,16 +270,14 @@ class Topic(Generic[V]):
 
     def _encode_item(self, item: V | tuple[Key, V] | Message[V]) -> Item:
         if isinstance(item, Message):
-            encoded = self._encode(item.value)
-            return Message("", item.partition, item.offset, item.timestamp, item.key, encoded, item.headers)
+            new = message_with(self._encode(item.value), item.key, item.headers)
+            return Message("", item.partition, item.offset, item.timestamp, new.key, new.value, new.headers)
         if type(item) is tuple:
             key, value = pair_of(item)
-            return key, self._encode(value)
-        return self._codec.encode(item)  # type: ignore[arg-type]
-
-    def _encode_each(self, items: Iterable[V | tuple[Key, V] | Message[V]]) -> Iterator[Item]:
-        for item in items:
-            yield self._encode_item(item)
+            data = None if value is None else self._codec.encode(value)
+            return message_with(data, key) if type(data) is Supplemented else (key, data)
+        encoded = self._codec.encode(item)  # type: ignore[arg-type]
+        return message_with(encoded, None) if type(encoded) is Supplemented else encoded
 
     async def _encode_each_async(self, items: AsyncIterable[V | tuple[Key, V] | Message[V]]) -> AsyncIterator[Item]:
         async for item in items:

@@ -17,6 +17,7 @@ from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import parse_id
 from corgi.client.results.job import SubmittedJob
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
+from corgi.client.values.supplements import headers_for
 
 V = TypeVar("V")
 R = TypeVar("R")
@@ -41,7 +42,8 @@ class JobTopic(Generic[V, R]):
 
     async def submit(self, value: V, **options: Unpack[SubmitOptions]) -> SubmittedJob[R]:
         """Like `Corgi.submit`. Also raises `codec` if the value cannot be encoded."""
-        return await self._mq._submitter.submit(self._name, self._jobs.encode(value), self._results.decode, options)
+        encoded = self._encode(value, options)
+        return await self._mq._submitter.submit(self._name, encoded, self._results.decode, options)
 
     def job(self, id: str) -> SubmittedJob[R]:
         """Like `Corgi.job`, with a decoded result."""
@@ -49,7 +51,7 @@ class JobTopic(Generic[V, R]):
 
     async def request(self, value: V, *, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Like `Corgi.request`, with a decoded result."""
-        encoded = self._jobs.encode(value)
+        encoded = self._encode(value, options)
         return await self._mq._submitter.request(self._name, encoded, self._results.decode, timeout, options)
 
     async def submit_batch(
@@ -86,3 +88,10 @@ class JobTopic(Generic[V, R]):
             handler, self._name, group=group, concurrency=concurrency, threads=threads, stop=stop, decode=self._decode,
             **options,
         )  # fmt: skip
+
+    def _encode(self, value: V, options: RequestOptions) -> bytes:
+        """Encode a job, and add its supplement to the options."""
+        encoded = self._jobs.encode(value)
+        if (headers := headers_for(encoded, options.get("headers"))) is not None:
+            options["headers"] = headers
+        return encoded

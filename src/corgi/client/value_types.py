@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from numbers import Integral, Real
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, is_typeddict
 
@@ -9,10 +10,11 @@ from corgi.base.errors import CorgiError
 from corgi.client.codecs import Codec, codec_for
 
 _HINT = "compare the value with the function's annotations"
+_NUMBERS: dict[type, type] = {int: Integral, float: Real}  # also accepted, such as those of NumPy
 
 
 class ValueType:
-    """A declared type. Encoding checks a value against it, which a codec alone does not."""
+    """A declared type, whose errors name their subject."""
 
     def __init__(self, annotation: Any, subject: str) -> None:
         self._subject = subject
@@ -24,21 +26,19 @@ class ValueType:
         self.is_raw = annotation in (str, bytes)  # not JSON, so every value has a meaning of its own
         self.is_tuple = any(tuple in (one, get_origin(one)) for one in members)
         self._classes = tuple([one if _is_class(one) else object for one in members])
-        self._accepted = (*self._classes, int) if float in self._classes else self._classes
+        self._accepted = (*self._classes, *[_NUMBERS[one] for one in self._classes if one in _NUMBERS])
 
     def encode(self, value: object) -> bytes:
-        """Raise "codec" unless the other side could decode the value."""
+        """Raise "codec" unless the other side would get an equal value. The encoding may have a supplement."""
         if not isinstance(value, self._accepted):
             names = " or ".join(one.__name__ for one in self._classes)
             raise CorgiError(
                 "codec", f"{self._subject} must be of type {names}, not {type(value).__name__}", hint=_HINT
             )
         try:
-            encoded = self._codec.encode(value)
-            self._codec.decode(encoded)
+            return self._codec.encode(value)
         except CorgiError as error:
-            raise CorgiError("codec", f"{self._subject}: {error.message}", hint=_HINT) from error
-        return encoded
+            raise CorgiError("codec", f"{self._subject}: {error.message}", hint=error.hint) from error
 
     def decode(self, data: bytes) -> Any:
         try:

@@ -80,6 +80,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
         error: Why it has no result.
         progress: Its latest progress as JSON, if that is newer than the request has asked for.
         offset: The offset of an ended job, or -1 if that is not known.
+        supplement: The supplement of the result.
     """
 
     index: int
@@ -89,6 +90,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
     error: str = ""
     progress: bytes | None = None
     offset: int = -1
+    supplement: bytes = b""
 
 
 class AwaitJobsReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -7,6 +7,7 @@ from functools import partial
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId
+from corgi.base.job_results import supplement_in
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.key_search import LOOKUP_COST, KeySearch, LastBatch
 from corgi.broker.key_index.runs import UnreadableRun
@@ -83,7 +84,7 @@ class NewestMessages:
         for key in keys:
             records = yield from self._newest(index, group, key, end, last_batch, task)
             found.append(records[0] if records else None)
-            size += sum([len(record.value or b"") for record in records])
+            size += sum([len(one.value or b"") + len(supplement_in(one.headers)) for one in records])
             if size >= bytes_max:
                 break
         return found

@@ -32,6 +32,7 @@ from corgi.client.results.ids import JobAddress, parse_id
 from corgi.client.results.job import JobStatus, SubmittedJob
 from corgi.client.results.outbox_jobs import OutboxJobOptions
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
+from corgi.client.values.supplements import Supplemented, headers_for, message_with, value_of
 
 A = TypeVarTuple("A")  # the type of the argument, if there is one
 V = TypeVar("V")
@@ -95,10 +96,10 @@ class Function(Callee[*A, R]):
         """Store a job, and return its handle. The options are those of `Corgi.submit`.
 
         Raises:
-            CorgiError: `codec` if the argument does not have the declared type, or as for `Corgi.submit`.
+            CorgiError: `codec` if the argument would not arrive equal, or as for `Corgi.submit`.
         """
         value, decode = self._signature.encode(argument), self._signature.result.decode
-        if (headers := following(options.get("headers"), self.topic)) is not None:
+        if (headers := following(headers_for(value, options.get("headers")), self.topic)) is not None:
             options["headers"] = headers
 
         def submit(mq: Corgi, timeout: Duration | None) -> Awaitable[SubmittedJob[R]]:
@@ -122,13 +123,14 @@ class Function(Callee[*A, R]):
             CorgiError: `codec` as for `submit`, or `invalid-argument` unless the app has an `AsyncStoredOutbox`.
         """
         outbox, value = checked_outbox(self._app.outbox, is_async=True), self._signature.encode(argument)
+        options["headers"] = headers_for(value, options.get("headers"))
         with self._app._sending(self.topic):
             return cast("str", await outbox.submit(transaction, self.topic, value, **options))
 
     async def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Submit a job and return its result, like `Corgi.request`. The job is cancelled if this call fails."""
         value, decode = self._signature.encode(argument), self._signature.result.decode
-        if (headers := following(options.get("headers"), self.topic)) is not None:
+        if (headers := following(headers_for(value, options.get("headers")), self.topic)) is not None:
             options["headers"] = headers
         result: R = await self._send(
             lambda mq, left: mq._submitter.request(self.topic, value, decode, left or timeout, options), timeout
@@ -169,16 +171,17 @@ class Function(Callee[*A, R]):
 
     def message(self, *argument: *A, key: Key = None) -> Message[bytes]:
         """Return a message that calls this function once it is published, such as the callback of a batch."""
-        return Message(topic=self.topic, key=as_bytes(key, "key"), value=self._signature.encode(argument))
+        return message_with(self._signature.encode(argument), key, topic=self.topic)
 
     def _encode_item(self, item: object) -> Item:
         encode, declared = self._signature.encode, self._signature.argument
         if isinstance(item, Message):
-            return Message("", item.partition, key=item.key, value=encode((item.value,)), headers=item.headers)
+            return replace(message_with(encode((item.value,)), item.key, item.headers), partition=item.partition)
+        key: Any = None
         if type(item) is tuple and not (declared is not None and declared.is_tuple):
-            key, value = pair_of(item)
-            return key, encode((value,))
-        return None, encode((item,))
+            key, item = pair_of(item)
+        value = encode((item,))
+        return message_with(value, key) if type(value) is Supplemented else (key, value)
 
     def _following_item(self, item: Item) -> Item:
         """Return an encoded item as a job that the running job submits."""
@@ -189,8 +192,7 @@ class Function(Callee[*A, R]):
     # Callee
 
     def _call_of(self, *argument: *A, key: Key, headers: Headers | None, priority: int | None) -> Call:
-        value, fields = self._signature.encode(argument), tuple(header_list(headers or ()))
-        return self._call_with([Message(key=as_bytes(key, "key"), value=value, headers=fields)], priority)
+        return self._call_with([message_with(self._signature.encode(argument), key, headers)], priority)
 
     def _calls_of(self, items: Iterable[Any], priority: int | None) -> Call:
         check_items(items)
@@ -203,7 +205,7 @@ class Function(Callee[*A, R]):
         return Call(self.topic, jobs, priority, self._signature.result.decode, create)
 
     async def _run_here(self, job: Message[bytes]) -> R:
-        call, arguments = self._execution.call, self._signature.decode(job.value, Context())
+        call, arguments = self._execution.call, self._signature.decode(value_of(job.value, job.headers), Context())
         result: R = await (asyncio.to_thread(call, *arguments) if self._execution.in_thread else call(*arguments))
         return result
 
@@ -267,6 +269,7 @@ class BlockingFunction(Generic[*A, R]):
         """Like `Function.submit_in`, with a synchronous outbox."""
         function = self._function
         outbox, value = checked_outbox(function._app.outbox, is_async=False), function._signature.encode(argument)
+        options["headers"] = headers_for(value, options.get("headers"))
         with function._app._sending(function.topic):
             return cast("str", outbox.submit(transaction, function.topic, value, **options))
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from functools import cache
-from typing import Any
-
 from corgi.base import flows
 from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind
-from corgi.client.codecs import Codec, codec_for
+from corgi.client.codecs import encode_undeclared
 from corgi.client.flows.journal import Journal
 from corgi.client.results.ids import JobAddress
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.values.supplements import supplement_of
 from corgi.wire.flow_messages import ReadFlow, ReadFlowReply, SendValue, SendValueReply
 
 
@@ -45,15 +43,11 @@ async def read_flow(shell: Shell, address: JobAddress) -> tuple[Journal, ReadFlo
 
 async def send_value(shell: Shell, address: JobAddress, name: str, value: object) -> bool:
     """Implement ``SubmittedJob.send``, for an address with a partition."""
-    encoded = _any_json().encode(value)
+    encoded = encode_undeclared(value)
     check_size(encoded, f"the value for {step_name(name)!r}")
     route = await route_of(shell, address.topic)
     if address.partition >= route.partitions:
         return False
-    request = SendValue(route.topic, address.partition, address.query, Entry(EntryKind.SENT, name, encoded))
+    entry = Entry(EntryKind.SENT, name, bytes(encoded), supplement=supplement_of(encoded))
+    request = SendValue(route.topic, address.partition, address.query, entry)
     return (await ask_for(shell, request, SendValueReply, group=int(route.groups[address.partition]))).counts
-
-
-@cache
-def _any_json() -> Codec[Any]:
-    return codec_for(Any, "json")

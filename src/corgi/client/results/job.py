@@ -20,6 +20,7 @@ from corgi.client.results.watch import JobWatch, Report, ask_about
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
+from corgi.client.values.supplements import supplemented
 from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply, JobQuery, JobReport
@@ -118,7 +119,7 @@ class SubmittedJob(Generic[R]):
         report = (await self._wait(None, _deadline(self._watch.shell, timeout))).job
         if report.state != "succeeded":
             raise JobFailed(self.id, cast("State", report.state), report.error)
-        return cast("R", None) if report.value is None else self._decode(report.value)
+        return cast("R", None) if report.value is None else self._decode(supplemented(report.value, report.supplement))
 
     async def status(self) -> JobStatus:
         """Return the job's current state and progress, without waiting for it to end."""

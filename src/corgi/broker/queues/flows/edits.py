@@ -79,7 +79,7 @@ def send(round_: Round, job: JobQuery, entry: Entry, jobs_end: int) -> bool | Co
 
 
 def digest_of(sent: Entry) -> bytes:
-    parts = sent.name.encode(), sent.value or b""
+    parts = sent.name.encode(), (sent.value or b"") + sent.supplement
     return b"".join([blake2b(part, digest_size=DIGEST_BYTES).digest() for part in parts])
 
 
@@ -94,7 +94,7 @@ def apply_notice(round_: Round, notice: Notice, jobs_end: int) -> None:
             round_.put(notice.token, replace(head, is_cancelled=True))
     elif head is not None and head.count < 2 * flows.ENTRIES_MAX:
         if head.size + outcome.size > flows.FLOW_BYTES_MAX:
-            outcome = replace(outcome, state=flows.TOO_LARGE, value=None)
+            outcome = replace(outcome, state=flows.TOO_LARGE, value=None, supplement=b"")
         round_.append(notice.token, head, [outcome])
 
 

@@ -75,7 +75,8 @@ class Round:
     def append(self, token: bytes, head: Head, entries: Sequence[Entry]) -> Head:
         """Add entries to a journal, and return its head. A wake-up is due if the job has waited for them."""
         for number, entry in enumerate(entries, head.count):
-            self.store(records.entry_key(token, number), encode(replace(entry, time_ms=self.now_ms)))
+            fields, headers = records.stored_form(replace(entry, time_ms=self.now_ms))
+            self.records.append((records.entry_key(token, number), encode(fields), headers, self.now_ms))
         head = replace(head, count=head.count + len(entries), size=head.size + sum([one.size for one in entries]))
         if 0 < head.wake_at <= head.count:
             head = replace(head.with_wake_up(), wake_at=0)
@@ -195,7 +196,9 @@ class Journals:
         entries = [None if record is None else decoded(records.ENTRY, record.value) for record in found]
         if None in entries:
             raise CorgiError("record-lost", "a stored step of the job is missing; the topic of its steps was changed")
-        return [entry for entry in entries if entry is not None]
+        return [
+            records.with_headers(entry, one.headers) for entry, one in zip(entries, found, strict=True) if entry and one
+        ]
 
     def _take_changes(self) -> list[_Change]:
         changes: list[_Change] = []

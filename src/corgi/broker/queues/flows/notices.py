@@ -21,7 +21,7 @@ from corgi.base.ids import Offset
 from corgi.base.job_results import token_of
 from corgi.broker.queues.flows import edits, records
 from corgi.broker.queues.flows.journals import RECORD_BYTES, ROUND_WEIGHT, Journals, Round
-from corgi.broker.queues.flows.records import NOTICE_PREFIX, Head, Notice, decoded, encode
+from corgi.broker.queues.flows.records import NOTICE_PREFIX, Head, Notice, decoded
 from corgi.broker.queues.flows.steps_topics import StepsTopics
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
@@ -57,11 +57,12 @@ class Inbox:
         offset, weight = self._next_foreign(journals.cursors.applied), 0
         while offset < log.end and weight < ROUND_WEIGHT:
             found, end = await reader.batch_from(Offset(offset))
-            for key, value, _, _ in found.values():
+            for key, value, headers, _ in found.values():
                 is_notice = key is not None and key.startswith(NOTICE_PREFIX)
                 if is_notice and (notice := decoded(records.NOTICE, value)) and records.is_head_key(notice.token):
-                    notices.append(notice)
-                    weight += 2 + len(value or b"") // RECORD_BYTES
+                    outcome = notice.outcome and records.with_headers(notice.outcome, headers)
+                    notices.append(Notice(notice.token, outcome))
+                    weight += 2 + (outcome.size if outcome else 0) // RECORD_BYTES
             offset, weight = self._next_foreign(end), weight + 1
 
         def edit(round_: Round) -> None:
@@ -192,6 +193,7 @@ class Finisher:
             if parent is not None and (report.query is None or report.state == "unknown"):
                 error = report.error[: flows.TEXT_CHARACTERS_MAX]
                 outcome = Entry(EntryKind.OUTCOME, token.decode(), report.value, report.offset, error, state=state)
+                outcome = replace(outcome, supplement=report.supplement)
                 outgoing.setdefault((parent.topic, parent.partition), []).append((token, Notice(parent.token, outcome)))
                 left.discard(token)
             elif report.query is not None and report.query.offset != children[token].offset:  # a copy continues it
@@ -223,7 +225,7 @@ class Finisher:
             return
         now_ms = self._host.wall_ms()
         for first in range(0, len(notices), NOTICES_PER_COMMAND):
-            fields = [(one.key, encode(one), (), now_ms) for one in notices[first : first + NOTICES_PER_COMMAND]]
+            fields = [one.record(now_ms) for one in notices[first : first + NOTICES_PER_COMMAND]]
             for batch in encode_letters(fields):
                 body, group = encode_data([(topic.topic, partition, batch)]), topic.group_of(partition)
                 outcome = await submit(

@@ -14,13 +14,15 @@ cannot be decoded counts as absent.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TypeVar
 
 import msgspec
 
 from corgi.base.decoding import decode_or_none
 from corgi.base.flows import Entry, Parent
-from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.base.job_results import SUPPLEMENT, TOKEN_CHARACTERS, supplement_in
+from corgi.base.records import Header, RecordFields
 
 BUCKETS = 1024
 BUCKET_RUN = 32  # consecutive offsets share a bucket, so that a batch of jobs rewrites few
@@ -100,6 +102,10 @@ class Notice(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def key(self) -> bytes:
         return NOTICE_PREFIX + self.token + (b"" if self.outcome is None else self.outcome.name.encode())
 
+    def record(self, now_ms: int) -> RecordFields:
+        outcome, headers = (None, ()) if self.outcome is None else stored_form(self.outcome)
+        return self.key, encode((self.token, outcome)), headers, now_ms
+
 
 class Cursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The notices before the offset ``applied`` are applied. No head at or after ``swept`` has been deleted."""
@@ -118,6 +124,16 @@ encode = msgspec.msgpack.Encoder().encode
 
 def decoded(decoder: msgspec.msgpack.Decoder[T], value: bytes | None) -> T | None:
     return decode_or_none(decoder.decode, value) if value else None
+
+
+def stored_form(entry: Entry) -> tuple[tuple[object, ...], tuple[Header, ...]]:
+    """Return the fields of an entry to encode, and the headers of their record, which need no feature level."""
+    return msgspec.structs.astuple(entry)[:-1], ((SUPPLEMENT, entry.supplement),) if entry.supplement else ()
+
+
+def with_headers(entry: Entry, headers: Sequence[Header]) -> Entry:
+    """Return a decoded entry with the supplement that its record has."""
+    return msgspec.structs.replace(entry, supplement=supplement_in(headers)) if headers else entry
 
 
 def is_head_key(key: bytes | None) -> bool:

@@ -189,7 +189,7 @@ class Flows(Service):
                 return f.ReadFlowReply(OK, is_busy=is_busy)
             entries = await journals.entries(message.token, message.first, head.count)
             shown = [
-                replace(one, state="") if one.kind in _WITH_PUBLIC_VALUES else replace(one, value=None)
+                replace(one, state="") if one.kind in _WITH_PUBLIC_VALUES else replace(one, value=None, supplement=b"")
                 for one in entries
             ]
             state = f.FlowState(OK, "", message.first, tuple(shown), head.count, head.born_ms, head.run)
@@ -348,5 +348,5 @@ async def _state_of(
             raise
         return f.FlowState(error.kind.number, error.message)
     if first + len(entries) == own_from:
-        entries += [replace(one, value=None, time_ms=now_ms) for one in flow.entries]
+        entries += [replace(one, value=None, supplement=b"", time_ms=now_ms) for one in flow.entries]
     return f.FlowState(OK, "", first, tuple(entries), head.count, head.born_ms, head.run)

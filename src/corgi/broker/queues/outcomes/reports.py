@@ -32,6 +32,7 @@ from corgi.base.job_results import (
     decode_offsets,
     offset_key,
     progress_key,
+    supplement_in,
     token_of,
 )
 from corgi.base.limits import CLOCK_STEP_MS
@@ -180,11 +181,13 @@ class Inquiry:
             return "running"
         return "retrying" if job.offset in self._settled().tries else "ready"
 
-    def _end(self, index: int, state: str, *, error: str = "", value: bytes | None = None) -> None:
+    def _end(
+        self, index: int, state: str, *, error: str = "", value: bytes | None = None, supplement: bytes = b""
+    ) -> None:
         job = self.unfinished.pop(index)
         if state == "result_expired" and job.scope != self._scope and job.scope.startswith(self._history):
             state, error = "deleted", ""  # it was in an earlier topic of this name
-        self._ended[index] = JobReport(index, state, None, value, error, offset=job.offset)
+        self._ended[index] = JobReport(index, state, None, value, error, offset=job.offset, supplement=supplement)
 
     # Finding the jobs
 
@@ -366,7 +369,8 @@ class Inquiry:
         if kind == NOT_STARTED:
             self._end(index, "expired", error=NOT_STARTED_IN_TIME)
         else:
-            self._end(index, "succeeded", value=None if kind == NO_VALUE else record.value)
+            value = None if kind == NO_VALUE else record.value
+            self._end(index, "succeeded", value=value, supplement=supplement_in(record.headers) if value else b"")
 
     async def _explain(self, indexes: list[int]) -> None:
         """End settled jobs that have no result, once they can no longer start."""

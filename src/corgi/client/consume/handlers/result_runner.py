@@ -24,6 +24,7 @@ from corgi.client.consume.source import Source
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.ids import hiding_token
 from corgi.client.transport.shell import Shell
+from corgi.client.values.supplements import supplement_of, with_supplement
 
 _NOT_STARTED = object()  # the return value of a request whose caller has stopped waiting
 
@@ -78,7 +79,7 @@ class ResultRunner(HandlerRunner):
         try:
             result = self._result(message, token, returned)
         except CorgiError as error:  # another attempt would return the same
-            self._refuse(message, Rejected(error.message))
+            self._refuse(message, Rejected(str(error)))
         except BaseException as error:  # noqa: BLE001 - a codec runs the application's code
             self._refuse(message, Rejected(f"cannot encode the result: {error_text(self._handler_error(error))}"))
         else:
@@ -93,7 +94,7 @@ class ResultRunner(HandlerRunner):
         elif (encoded := self._encode(message, returned)) is None:
             headers.append((job_results.KIND, job_results.NO_VALUE))
         else:
-            value = encoded
+            value, headers = bytes(encoded), [*with_supplement(encoded)]
         return result_record(self._shell, self._targets[message.topic], message.partition, token, value, headers)
 
     def _encode(self, message: Delivered[Any], returned: Any) -> bytes | None:
@@ -102,7 +103,8 @@ class ResultRunner(HandlerRunner):
         if returned is None:
             return None
         if self._codec is not None:
-            return as_bytes(self._codec.encode(returned), "encoded result") or b""
+            encoded = self._codec.encode(returned)
+            return encoded if supplement_of(encoded) else as_bytes(encoded, "encoded result") or b""
         if not isinstance(returned, bytes | bytearray | memoryview | str):
             text = f"the result is a {type(returned).__name__}, not bytes or text"
             raise CorgiError("codec", f"{text}; run the handler with mq.topic(name).returning(type)")

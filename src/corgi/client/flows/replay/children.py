@@ -12,6 +12,7 @@ from corgi.base.dead_letters import size_of
 from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind, Parent
 from corgi.base.job_headers import check_job_options
+from corgi.base.job_results import supplement_in
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.consume.delivered import Delivered
@@ -50,7 +51,7 @@ class Call(NamedTuple):
     def sorted_arguments(self) -> tuple[list[int], str]:
         """Return the positions of the jobs by key and value, and a digest that does not depend on their order."""
         arguments = [(job.key or b"", job.value or b"") for job in self.jobs]
-        positions = sorted(range(len(arguments)), key=arguments.__getitem__)
+        positions = sorted(range(len(arguments)), key=lambda at: (arguments[at], supplement_in(self.jobs[at].headers)))
         return positions, flows.derived_token(*[arguments[position] for position in positions]).decode()
 
     def stored_positions(self, first: Entry) -> list[int]:

@@ -31,6 +31,7 @@ from corgi.client.results.ids import parse_id
 from corgi.client.results.job import JobFailed
 from corgi.client.results.watch import JobWatch
 from corgi.client.value_types import ValueType
+from corgi.client.values.supplements import supplement_of, supplemented
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 T = TypeVar("T")
@@ -123,7 +124,8 @@ class Flow:
                 with _final():
                     check_size(value := type_.encode(returned), f"the value of the step {name!r}")
                 self._unconfirmed.add(name)
-                await self._update(Entry(EntryKind.STEP, name, value, int((self._loop.time() - began) * 1000)))
+                took_ms = int((self._loop.time() - began) * 1000)
+                await self._update(Entry(EntryKind.STEP, name, bytes(value), took_ms, supplement=supplement_of(value)))
                 self._unconfirmed.remove(name)
                 stored = self._journal.get(EntryKind.STEP, name)
             assert stored is not None
@@ -216,7 +218,9 @@ class Flow:
         for child, report in zip(failed, reports, strict=True):
             if (job := report.job).state == "succeeded":
                 token = child.query.token.decode()
-                await self._update(Entry(EntryKind.OUTCOME, token, job.value, job.offset, state=job.state))
+                await self._update(
+                    Entry(EntryKind.OUTCOME, token, job.value, job.offset, state=job.state, supplement=job.supplement)
+                )
         return sum([report.job.query is not None and report.job.state != "unknown" for report in reports])
 
     async def _submit(self, name: str, generation: int, call: Call) -> list[bytes]:
@@ -473,7 +477,7 @@ def _final() -> Iterator[None]:
 
 def _decoded(decode: Callable[[bytes], T], entry: Entry, name: str) -> T:
     try:
-        return decode(entry.value or b"")
+        return decode(supplemented(entry.value or b"", entry.supplement))
     except CorgiError as error:
         text = f"the stored value of {name!r} does not fit its type: {error.message}"
         raise StepError("codec", text, hint="make the type accept it, and retry the dead letter") from error.__cause__

@@ -1,0 +1,313 @@
+"""Which values a typed codec refuses, and what it carries beside the encoding."""
+
+import math
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from datetime import time as time_of_day
+from decimal import Decimal
+from enum import StrEnum
+from functools import reduce
+from threading import Lock
+from typing import Any, Generic, NamedTuple, TypeVar
+from zoneinfo import ZoneInfo
+
+import attrs
+import numpy as np
+import pytest
+import sqlalchemy as sa
+from pydantic import BaseModel, Field, Json, PrivateAttr, SecretStr, computed_field, field_validator
+from sqlalchemy import orm
+
+from corgi import Codec, CorgiError
+from corgi.client.codecs import codec_for, encode_undeclared
+from corgi.client.value_types import ValueType
+from corgi.client.values.supplements import supplement_of, supplemented
+
+T = TypeVar("T")
+BERLIN, PARIS = ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Paris")
+NOON = datetime(2027, 3, 27, 12, tzinfo=BERLIN)
+CYCLE: dict[str, Any] = {}
+CYCLE["parent"] = CYCLE
+
+
+class Change(BaseModel):
+    name: str | None = None
+    blocked: bool = False
+    at: datetime | None = None
+
+
+class Cleanup(BaseModel):
+    dry_run: bool = Field(False, serialization_alias="dryRun")
+    tenant: str = Field("all", exclude=True)
+    token: SecretStr | None = None
+
+
+class Price(BaseModel):
+    cents: int
+
+    @field_validator("cents")
+    @classmethod
+    def from_euros(cls, value):
+        return value * 100
+
+
+class Charge(BaseModel):
+    cents: int
+
+
+class Refund(BaseModel):
+    cents: int
+
+
+class Booking(BaseModel):
+    entries: list[Charge | Refund]
+
+
+class Private(BaseModel):
+    _owner: str = "all"
+    _lock: Any = PrivateAttr(default_factory=Lock)
+
+
+class Line(BaseModel):
+    cents: int
+
+    @computed_field
+    @property
+    def euros(self) -> float:
+        return self.cents / 100
+
+
+class StrictLine(Line, extra="forbid"): ...
+
+
+class OpenLine(Line, extra="allow"): ...
+
+
+class Hook(BaseModel):
+    body: Json[dict[str, int]]
+
+
+class Page(BaseModel, Generic[T]):
+    item: T
+
+
+@dataclass
+class Mail:
+    to: str
+
+
+@dataclass
+class Invoice(Mail):
+    pdf: str = ""
+
+
+@dataclass
+class Doubled:
+    number: int = field(compare=False)
+
+    def __post_init__(self):
+        self.number *= 2
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
+@attrs.define
+class Export:
+    _owner: str = "all"
+
+
+class Point(NamedTuple):
+    at: datetime
+
+
+class Email(str):
+    __slots__ = ()
+
+
+class Color(StrEnum):
+    RED = "red"
+
+
+class Seasonal(tzinfo):
+    def utcoffset(self, time):
+        return None if time is None else timedelta(hours=time.month // 6)
+
+
+def owned():
+    model = Private()
+    model._owner = "ada"
+    return model
+
+
+def arrived(annotation, value, format_="json"):
+    codec = codec_for(annotation, format_)
+    return codec.decode(codec.encode(value))
+
+
+def refusal_of(encode, value):
+    with pytest.raises(CorgiError) as caught:
+        encode(value)
+    assert caught.value.code == "codec"
+    return str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "problem", "remedy"),
+    [
+        (Cleanup, Cleanup(dry_run=True), "`$.dry_run` would arrive with another value", "same alias"),
+        (Cleanup, Cleanup(tenant="ada"), "`$.tenant`", "excluded"),
+        (Cleanup, Cleanup(token="t0ken"), "`$.token` is a secret", "a queue would show it"),
+        (Price, Price(cents=3), "`$.cents`", "validator"),
+        (Doubled, Doubled(1), "`$.number`", "__post_init__"),
+        (Booking, Booking(entries=[Refund(cents=5)]), "`$.entries[0]` would arrive as Charge", "Literal"),
+        (Private, owned(), "`$._owner`", "private"),
+        (Export, Export("ada"), "`$._owner`", "private"),
+        (list[Mail], [Invoice("ada")], "`$[0]` would arrive as Mail instead of Invoice", "exact type"),
+        (T, Mail("ada"), "`$` would arrive as dict instead of Mail", "returns=TYPE"),
+        (dict, {"a": Decimal(1)}, "`$.a` would arrive as str", "exact type"),
+        (dict, {7: 1}, "keys of another type", "dict[int, str]"),
+        (list, [Point(NOON)], "`$[0]` would arrive as list", "exact type"),
+        (float | None, math.inf, "is not a finite number", "use None"),
+        (float, 2**60 + 1, "would arrive as float", ""),
+        (Mail, Mail(Decimal(1)), "`$.to` would arrive as str", ""),
+        (datetime, NOON.replace(tzinfo=Seasonal()), "would lose its time zone", "ZoneInfo"),
+        (set[datetime], {NOON, datetime(2027, 1, 1, tzinfo=PARIS)}, "would lose its time zone", "use a list"),
+        (Any, CYCLE, "`$.parent.parent", "flatten"),
+        (Any, reduce(lambda inner, _: [inner], range(201), 1), "more than 200 levels", "flatten"),
+        (bytes, 5, "bytes-like", ""),
+    ],
+)
+def test_changed_value_is_refused(annotation, value, problem, remedy):
+    text = refusal_of(codec_for(annotation, "json").encode, value)
+    assert problem in text
+    assert remedy in text.partition("hint:")[2]
+    assert "t0ken" not in text
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (float, np.float64(1.5)),
+        (int, np.int64(3)),
+        (dict[str, list[float]], {Email("a"): [np.float64(1.5), np.float32(0.1), 1]}),
+        (Mail, Mail(Email("ada"))),
+        (Mail, Mail(Color.RED)),
+        (Email, Email("ada")),
+        (dict[str, int], defaultdict(int, a=1)),
+        (OrderedDict[str, int], OrderedDict(a=1)),
+        (Counter, Counter("aab")),
+        (Cleanup, Cleanup()),
+        (StrictLine, StrictLine(cents=1)),
+        (OpenLine, OpenLine(cents=1, note="a")),
+        (list[Hook], [Hook(body='{"a": 1}')]),
+        (list[Page[int]], [Page(item=1)]),
+        (object, {"a": [1]}),
+        (Any, reduce(lambda inner, _: [inner], range(200), 1)),
+    ],
+)
+def test_ordinary_value_arrives(annotation, value):
+    declared = ValueType(annotation, "it")
+    assert declared.decode(declared.encode(value)) == value
+
+
+def test_harmless_differences_pass():
+    assert arrived(Sequence[int], (1, 2)) == [1, 2]
+    assert arrived(Private, Private())._owner == "all"
+    assert math.isnan(arrived(float, math.nan, "msgpack"))
+
+
+@pytest.mark.parametrize("format_", ["json", "msgpack"])
+@pytest.mark.parametrize(
+    "time",
+    [
+        NOON,
+        datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=BERLIN),  # the repeated hour
+        NOON.astimezone(timezone(timedelta(hours=-3))),
+    ],
+)
+def test_zone_survives(time, format_):
+    for annotation, value in [
+        (datetime, time),
+        (Point, Point(time)),
+        (dict[datetime, set[datetime]], {time: {time}}),
+        (list[datetime], [time, time.astimezone(UTC), time.astimezone(PARIS)]),
+    ]:
+        assert repr(arrived(annotation, value, format_)) == repr(value)
+
+
+def test_time_of_day_keeps_its_zone():
+    assert arrived(time_of_day, NOON.timetz()).tzinfo is BERLIN
+    assert "time zone" in refusal_of(codec_for(time_of_day, "json").encode, NOON.timetz().replace(tzinfo=Seasonal()))
+
+
+def test_skipped_hour_is_accepted():
+    time = datetime(2027, 3, 28, 2, 30, tzinfo=BERLIN)
+    assert repr(arrived(datetime, time)) == repr(time)
+    assert arrived(datetime, time, "msgpack").timestamp() == time.timestamp()
+
+
+def test_encoding_stays_as_it_is():
+    assert codec_for(Change, "json").encode(Change(name="a")) == b'{"name":"a","blocked":false,"at":null}'
+    assert codec_for(Line, "json").encode(Line(cents=50)) == b'{"cents":50,"euros":0.5}'
+    assert type(codec_for(Charge, "json").encode(Charge(cents=1))) is bytes
+
+
+def test_stored_supplement_is_read():
+    data = b'{"name":null,"blocked":false,"at":"2027-03-27T12:00:00+01:00"}'
+    supplement = b'[3031152291,{"fields_set":["at"],"parts":[[["at"],{"zone":"Europe/Berlin"}]]}]'
+    codec = codec_for(Change, "json")
+    change = codec.decode(supplemented(data, supplement))
+    assert (change.model_fields_set, change.at.tzinfo) == ({"at"}, BERLIN)
+    assert codec_for(dict, "json").decode(supplemented(data, supplement))["at"] == NOON.isoformat()
+    other = supplemented(data.replace(b"false", b"true"), supplement)
+    assert len(codec.decode(other).model_fields_set) == 3
+    for wrong in (supplement.replace(b"Berlin", b"Atlantis"), supplement.replace(b"Europe", b".."), supplement[:-1]):
+        assert "corgi-supplement" in refusal_of(codec.decode, supplemented(data, wrong))
+
+
+def test_supplement_is_bounded(monkeypatch):
+    codec = codec_for(list[Change], "json")
+    assert len(supplement_of(codec.encode([Change(at=NOON)] * 100))) < 120
+    monkeypatch.setattr("corgi.client.values.supplements.SUPPLEMENT_BYTES_MAX", 10)
+    assert "the limit is 10" in refusal_of(codec.encode, [Change()])
+
+
+def test_deep_encoding_is_refused():
+    assert refusal_of(codec_for(Any, "json").decode, b"[" * 100_000 + b"]" * 100_000)
+    assert refusal_of(Codec("text", endless, bytes).encode, 1)
+
+
+def endless(value):
+    return endless(value)
+
+
+def test_undeclared_records_are_compared_as_their_own_classes():
+    assert "`$.all[0].token` is a secret" in refusal_of(encode_undeclared, {"all": [Cleanup(token="t0ken")]})
+    assert "`$.item.cents`" in refusal_of(encode_undeclared, Box(Price(cents=3)))
+    assert "finite" in refusal_of(encode_undeclared, [math.nan])
+    assert "contains itself" in refusal_of(encode_undeclared, CYCLE)
+    assert codec_for(Box[StrictLine], "json").decode(encode_undeclared(Box(StrictLine(cents=1)))).item.cents == 1
+
+
+class Base(orm.MappedAsDataclass, orm.DeclarativeBase): ...
+
+
+class Customer(Base):
+    __tablename__ = "customers"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+
+def test_expired_row_is_refused_without_a_query():
+    engine = sa.create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.add(row := Customer(1))
+        session.commit()
+        assert "`$.row.id` is not loaded" in refusal_of(codec_for(dict, "json").encode, {"row": row})
+        assert not session.in_transaction()
+    engine.dispose()
