@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, lru_cache, partial
 from math import isfinite
 from numbers import Integral, Real
@@ -13,12 +13,13 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.decoding import DECODER_LOCK
-from corgi.client.values.comparison import compare
+from corgi.client.values.comparison import compare, refusal_of_secret
 from corgi.client.values.exactness import exactness_test
 from corgi.client.values.parts import RefusalError, is_model, is_record, parts_of
 from corgi.client.values.supplements import facts_of, restored, with_facts
 
 V = TypeVar("V")
+T = TypeVar("T")
 Format = Literal["json", "msgpack"]
 Encode = Callable[[Any], bytes]
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, RecursionError)
@@ -58,6 +59,10 @@ class Codec(Generic[V]):
             return self._decode(data)
         except _ERRORS as error:
             raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
+
+    def _encode_items(self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
+        """Encode the items of ``publish_many``: values, (key, value) pairs or messages."""
+        return map(encode_item, items)
 
 
 def codec_for(type_: type[V], format_: Format) -> Codec[V]:
@@ -117,10 +122,23 @@ class _TypedCodec(Codec[V]):
         except _ERRORS as error:
             raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
 
+    def _encode_items(self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
+        """Encode exact values without further calls, which would cost as much as their encoding."""
+        encode, is_exact = self._encode, self._is_exact
+        for item in items:
+            try:
+                data = encode(item) if type(item) is not tuple and is_exact(item) else None
+            except Exception:  # noqa: BLE001 - encode_item raises it as "codec"
+                data = None
+            yield data or encode_item(item)
+
     def _encode_compared(self, value: V) -> bytes:
         facts = facts_of(value, with_offsets=self._with_offsets)
         usual, for_round_trip = self._encoders
-        data = usual(value)
+        try:
+            data = usual(value)
+        except _ERRORS as error:
+            raise _unencodable(value, usual, error) from error
         try:
             return self._compared(value, with_facts(data, facts), usual)
         except (RefusalError, *_ERRORS):
@@ -166,6 +184,16 @@ def _codec_of_record(cls: type) -> _TypedCodec[Any] | None:
         return None if getattr(cls, "__parameters__", ()) else _TypedCodec(cls, "json")
     except CorgiError:
         return None
+
+
+def _unencodable(value: Any, encode: Encode, error: Exception) -> RefusalError:
+    """Find the part that has caused an encoder's error, which does not name it. A model encodes its own parts."""
+    for place, part in ({} if is_model(type(value)) else parts_of(value) or {}).items():
+        try:
+            encode(part)
+        except _ERRORS as inner:
+            return _unencodable(part, encode, inner).at(place)
+    return refusal_of_secret(value) or RefusalError(f"cannot be encoded: {error}", _HINT)
 
 
 def _check_supported(info: msgspec.inspect.Type) -> None:

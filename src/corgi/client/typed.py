@@ -112,7 +112,11 @@ class Topic(Generic[V]):
     ) -> Outcomes:
         """Like `Corgi.publish_many`. An invalid value raises `codec`, `in_doubt` if earlier ones were published."""
         check_items(items)
-        encoded = self._encode_each_async(items) if isinstance(items, AsyncIterable) else map(self._encode_item, items)
+        encoded = (
+            self._encode_each_async(items)
+            if isinstance(items, AsyncIterable)
+            else self._codec._encode_items(items, self._encode_item)
+        )
         return await self._mq.publish_many(self.name, encoded, acks=acks, return_errors=return_errors)
 
     @overload

@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 import sqlalchemy as sa
-from app_support import app_of, until_state, working
+from app_support import Order, app_of, until_state, working
 from pydantic import BaseModel, SecretStr
 
 import corgi
@@ -116,6 +116,23 @@ async def test_copied_headers_do_not_change_another_value(mq, name):
     await topic.publish_nowait(erasing, headers=copied)
     await topic.publish_many([corgi.Message(value=erasing, headers=copied)])
     assert [len(message.value.model_fields_set) async for message in topic.replay()] == [3, 3, 3]
+
+
+async def test_many_values_are_checked(mq, name):
+    await mq.topics.create(name, partitions=1)
+    topic = mq.topic(name, tuple[str, str] | Order)
+    await topic.publish_many([Order("ada"), ("key", ("a", "b"))])
+    for wrong in (Order("\ud800"), Order("ada", "two")):
+        assert (await error_of(topic.publish_many([wrong]))).code == "codec"
+    assert [message.value async for message in topic.replay()] == [Order("ada"), ("a", "b")]
+
+
+async def test_result_and_supplement_share_a_limit(virtual_cluster, monkeypatch):
+    monkeypatch.setattr("corgi.client.consume.result_records.RESULT_BYTES_MAX", 100)
+    app = app_of(virtual_cluster)
+    job = await app.job()(echo).submit(CHANGE)
+    async with working(app):
+        assert "the limit is 100" in (await failure_of(job)).error
 
 
 async def test_typed_jobs(mq, name):

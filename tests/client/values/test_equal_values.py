@@ -179,6 +179,8 @@ def refusal_of(encode, value):
         (set[datetime], {NOON, datetime(2027, 1, 1, tzinfo=PARIS)}, "would lose its time zone", "use a list"),
         (Any, CYCLE, "`$.parent.parent", "flatten"),
         (Any, reduce(lambda inner, _: [inner], range(201), 1), "more than 200 levels", "flatten"),
+        (Box[SecretStr], Box(SecretStr("t0ken")), "`$.item` is a secret", "a queue would show it"),
+        (dict, {"rows": [1, Lock()]}, "`$.rows[1]` cannot be encoded: unsupported type", "primary key"),
         (bytes, 5, "bytes-like", ""),
     ],
 )

@@ -36,6 +36,7 @@ def result_record(
 ) -> Result:
     """Return the record of a job's result. Raises "record-too-large"."""
     bytes_max = min(RESULT_BYTES_MAX, target.batch_bytes_max // 2)
-    if len(value) > bytes_max:
-        raise CorgiError("record-too-large", f"the result has {len(value)} bytes; the limit is {bytes_max}")
+    size = len(value) + (len(job_results.supplement_in(headers)) if headers else 0)
+    if size > bytes_max:
+        raise CorgiError("record-too-large", f"the result has {size} bytes; the limit is {bytes_max}")
     return result_in(target, partition, (token, value, headers, int(shell.wall() * 1000)))

@@ -12,7 +12,7 @@ from math import isfinite
 from numbers import Number
 from typing import Any
 
-from corgi.client.values.parts import ROW_HINT, ROW_STATE, SCALARS, SEQUENCES, SETS, RefusalError, is_record, parts_of
+from corgi.client.values.parts import ROW_HINT, SCALARS, SEQUENCES, SETS, RefusalError, is_record, parts_of, row_state
 from corgi.client.values.supplements import zone_name
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -51,13 +51,18 @@ def compare(sent: Any, received: Any) -> None:
             if not (type(part) in SCALARS and type(other) is type(part) and part == other):
                 compare(part, other)
         except RefusalError as refusal:
-            refusal.hint = ROW_HINT if hasattr(sent, ROW_STATE) else refusal.hint
+            refusal.hint = refusal.hint if row_state(sent) is None else ROW_HINT
             raise refusal.at(place) from None
     if len(others) > len(parts):
         raise RefusalError("would be added", _VALUE_HINT).at(next(place for place in others if place not in parts))
     if hasattr(sent, "model_fields_set") and (names := sent.model_fields_set ^ received.model_fields_set):
         hint = f"{_VALUE_HINT}; the models in a set must have the same fields set"
         raise RefusalError("would differ in model_fields_set", hint).at(min(names))
+
+
+def refusal_of_secret(value: object) -> RefusalError | None:
+    """Return the refusal of a value that would not arrive, if it is one of Pydantic's secrets."""
+    return RefusalError("is a secret", _SECRET_HINT) if hasattr(value, "get_secret_value") else None
 
 
 def _is_same_kind(sent: Any, received: Any) -> bool:
@@ -109,8 +114,8 @@ def _compare_times(sent: datetime, received: datetime) -> None:
 
 
 def _changed(sent: Any, received: Any) -> RefusalError:
-    if hasattr(sent, "get_secret_value"):
-        return RefusalError("is a secret", _SECRET_HINT)
+    if (secret := refusal_of_secret(sent)) is not None:
+        return secret
     if isinstance(sent, float) and not isfinite(sent):
         return RefusalError("is not a finite number", _NUMBER_HINT)
     if type(sent) is type(received):

@@ -19,7 +19,6 @@ DEPTH_MAX = 200  # far below the recursion limit, so that a reader with a deeper
 SCALARS = frozenset((str, int, float, bool, bytes, type(None)))
 SEQUENCES = (list, tuple, deque)
 SETS = (set, frozenset)
-ROW_STATE = "_sa_instance_state"  # of an instance that SQLAlchemy or SQLModel has mapped
 ROW_HINT = "pass the row's primary key and load it again, or copy its fields into a dataclass"
 _PATH_PLACES_MAX = 12
 
@@ -65,6 +64,11 @@ def is_record(value: Any) -> bool:
     return field_names(value.__class__) is not None
 
 
+def row_state(value: object) -> Any:
+    """Return the state of an instance that SQLAlchemy or SQLModel has mapped, or else None."""
+    return getattr(value, "__dict__", {}).get("_sa_instance_state")
+
+
 def parts_of(value: Any) -> dict[Place, Any] | None:
     """Return the parts of a value, or None if it has none. Unless a mapping's keys are text, its parts are pairs."""
     if (names := field_names(value.__class__)) is not None:
@@ -95,7 +99,7 @@ def with_parts(value: Any, parts: dict[Place, Any]) -> Any:
 
 
 def _fields_of(record: Any, names: tuple[str, ...]) -> dict[Place, Any]:
-    if (row := getattr(record, ROW_STATE, None)) is not None:
+    if (row := row_state(record)) is not None:
         if row.has_identity and row.unloaded:  # reading it would query the database, perhaps in another thread
             raise RefusalError("is not loaded from the database", ROW_HINT).at(min(row.unloaded))
         names = (*names, *row.mapper.relationships.keys())

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from corgi.base.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX
+from corgi.base.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX, supplement_in
 from corgi.base.records import Header
 from corgi.client.arguments import Headers, as_bytes, header_list
 from corgi.client.messages import Message
@@ -78,10 +78,7 @@ def message_with(data: bytes | None, key: object, headers: Headers | None = None
 
 def value_of(data: bytes | None, headers: Sequence[Header]) -> bytes | None:
     """Return a message's value, joined with the supplement in its headers."""
-    for name, supplement in headers:
-        if name == SUPPLEMENT and data is not None:
-            return supplemented(data, supplement)
-    return data
+    return data and supplemented(data, supplement_in(headers))
 
 
 def with_facts(data: bytes, facts: Facts | None) -> bytes:
