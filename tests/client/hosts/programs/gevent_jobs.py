@@ -9,9 +9,11 @@ import os  # noqa: E402
 import threading  # noqa: E402
 
 import gevent  # noqa: E402
+from django.conf import settings  # noqa: E402
 
 import corgi  # noqa: E402
 
+settings.configure()
 app, hub, arrived = corgi.App(os.environ["APP"]), gevent.get_hub(), threading.Barrier(3)
 
 

@@ -33,7 +33,14 @@ from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate,
 from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, has_results, is_invalid_result, placed
 from corgi.client.consume.handlers.supervision import JobReport, SupervisedRun
-from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run, future_safe
+from corgi.client.consume.handlers.threads import (
+    THREADS_MAX,
+    DaemonPool,
+    ExitRequest,
+    HandlerThreads,
+    ends_run,
+    future_safe,
+)
 from corgi.client.consume.lookups import in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
@@ -226,7 +233,8 @@ class HandlerRunner:
         self._context.run(handled_from.set, self._shell.seeds[0])
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
-        if options.supervised is not None and django_connections.is_configured():
+        # Under gevent, that thread would be a greenlet beside this loop: useless to the ORM, and blocking the exit.
+        if options.supervised is not None and django_connections.is_configured() and not DaemonPool.start_greenlet:
             self._django = django_connections.SharedThread()
         if callable(handler):
             self._handler = future_safe(handler) if options.threads else handler
