@@ -17,6 +17,8 @@ from corgi.base.queue_controls import LIMITS, NO_CONTROLS, ControlChange, Contro
 
 FINGERPRINT_BYTES = 8
 KNOWN_MAX = 256  # fingerprints that a queue remembers; an older declaration counts as new again
+ARGUMENT_TYPE = "corgi-argument-type"  # a job's header with the hash of its argument's type
+TYPE_HASH_BYTES_MAX = 16
 
 
 class Origin(IntEnum):
@@ -34,6 +36,7 @@ class Cron(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expression: str
     zone: str
     value: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...] = ()  # those that describe the value
 
 
 class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -42,6 +45,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fingerprint: bytes
     limits: ControlChange
     schedule: Cron | None
+    argument_type: bytes = b""  # its hash
 
     def limit(self, name: str) -> int | str:
         """Return the declared value of a limit, or its default."""
@@ -74,6 +78,7 @@ class Declared(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_complete: All partitions and the schedule have the last takeover.
         scheduled: The last complete takeover declared a schedule and provided for it, so only an operator can have
             deleted it.
+        types: The hashes of the argument's types, in the order of their first takeovers, which no rollback changes.
     """
 
     foreign: tuple[tuple[str, Origin], ...] = ()
@@ -82,6 +87,7 @@ class Declared(msgspec.Struct, frozen=True, array_like=True, gc=False):
     known: tuple[bytes, ...] = ()
     is_complete: bool = True
     scheduled: bool = False
+    types: tuple[bytes, ...] = ()
 
 
 def inherited(controls: Controls, *, is_started: bool) -> Declared:
@@ -93,10 +99,11 @@ def inherited(controls: Controls, *, is_started: bool) -> Declared:
 def for_standby(declared: Declared) -> Declared:
     """Return a record with no declaration in force, since a standby may have only a part of the last takeover."""
     fits = len(declared.foreign) <= len(LIMITS) and len(declared.known) <= KNOWN_MAX
+    fits = fits and len(declared.types) <= KNOWN_MAX and all(len(one) <= TYPE_HASH_BYTES_MAX for one in declared.types)
     has_limits = all(name in LIMITS for name, _ in declared.foreign)
     if not (fits and has_limits and all(len(one) == FINGERPRINT_BYTES for one in declared.known)):
         raise CorgiError("invalid-argument", "the origins of a consumer group's limits are malformed")
-    return Declared(declared.foreign, known=declared.known, scheduled=declared.scheduled)
+    return Declared(declared.foreign, known=declared.known, scheduled=declared.scheduled, types=declared.types)
 
 
 def after_change(declared: Declared, before: Controls, change: ControlChange, origin: Origin) -> Declared:
@@ -120,11 +127,15 @@ def after_takeover(declared: Declared, controls: Controls, takeover: Takeover) -
         return declared, ControlChange()
     new = takeover.declaration
     kept = [name for name, origin in declared.foreign if _is_operators(name, getattr(controls, name), origin, new)]
-    known = declared.known if new.fingerprint in declared.known else (*declared.known, new.fingerprint)[-KNOWN_MAX:]
+    known, types = _with(declared.known, new.fingerprint), _with(declared.types, new.argument_type)
     foreign = tuple([(name, Origin.OPERATOR) for name in kept])
     limits = {name: new.limit(name) for name in LIMITS if name not in kept}
     change = replace(ControlChange(partitions=takeover.partitions), **limits)
-    return Declared(foreign, takeover.number, new, known, False, declared.scheduled), change
+    return Declared(foreign, takeover.number, new, known, False, declared.scheduled, types), change
+
+
+def _with(known: tuple[bytes, ...], new: bytes) -> tuple[bytes, ...]:
+    return known if new in known else (*known, new)[-KNOWN_MAX:]
 
 
 def _is_operators(name: str, value: int | str, origin: Origin, new: Declaration) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from corgi.base.declarations import FINGERPRINT_BYTES, Declaration
+from corgi.base.declarations import FINGERPRINT_BYTES, TYPE_HASH_BYTES_MAX, Declaration
 from corgi.base.ids import TopicId
 from corgi.base.queue_controls import check_change
 from corgi.wire.group_bounds import NAME_CHARS_MAX
@@ -35,6 +35,7 @@ class DeclareReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``differs``: the declaration is in force, but a stored limit or the schedule is not as it says.
 
     ``may_schedule``: the caller has the right that a takeover needs to change the schedule.
+    ``types`` is ``Declared.types``, and ``type_in_force`` that of the declaration in force.
     """
 
     TYPE: ClassVar[int] = 422
@@ -42,11 +43,15 @@ class DeclareReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     differs: bool = False
     may_schedule: bool = True
+    types: tuple[bytes, ...] = ()
+    type_in_force: bytes = b""
 
 
 def check_declaration(declaration: Declaration) -> None:
     check_range("the length of a fingerprint", len(declaration.fingerprint), FINGERPRINT_BYTES, FINGERPRINT_BYTES)
     check_change(declaration.limits)
+    check_range("the length of a type's hash", len(declaration.argument_type), 0, TYPE_HASH_BYTES_MAX)
     if (cron := declaration.schedule) is not None:
         check_range("the length of a cron expression", len(cron.expression) + len(cron.zone), 1, CRON_CHARS_MAX)
-        check_range("the size of a scheduled argument", len(cron.value or b""), 0, MESSAGE_BYTES_MAX)
+        header_bytes = sum([1 + len(name) + len(value or b"") for name, value in cron.headers])
+        check_range("the size of a scheduled argument", len(cron.value or b"") + header_bytes, 0, MESSAGE_BYTES_MAX)

@@ -154,7 +154,7 @@ def test_misuse_is_refused(define):
 )
 def test_value_must_have_the_declared_type(annotation, right, wrong):
     function = function_with(annotation)
-    assert function._signature.decode(function.message(right).value, corgi.Context()) == (right,)
+    assert function._signature.decode(function.message(right), corgi.Context()) == (right,)
     failure = refusal(lambda: function.message(wrong))
     assert (failure.code, failure.in_doubt) == ("codec", False)
     assert "the argument of shop.echo" in failure.message

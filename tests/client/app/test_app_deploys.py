@@ -294,8 +294,10 @@ async def test_job_without_a_required_text_argument_is_a_dead_letter(virtual_clu
 
     async def after(scope: str) -> None: ...
 
-    job = await app_of(virtual_cluster).job("sweep")(before).submit()
-    new = app_of(virtual_cluster)
+    old, new = app_of(virtual_cluster), app_of(virtual_cluster)
+    function = old.job("sweep")(before)
+    await old.run(until_idle=True)
+    job = await function.submit()
     new.job("sweep")(after)
     await new.run(until_idle=True)
     status = await job.status()

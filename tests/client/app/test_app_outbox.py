@@ -36,7 +36,8 @@ def app(engine):
 
 def test_fixture_runs_committed_jobs_and_those_that_they_submit(corgi_embedded, engine, app):
     @app.job()
-    def bill(order: Order) -> int:
+    def bill(order: Order, job: corgi.Context) -> int:
+        assert job.message.header("corgi-argument-type")
         return 2 * order.pieces
 
     @app.job(partitions=2)
@@ -59,7 +60,8 @@ async def test_asynchronous_outbox(corgi_embedded, engine):
     app = corgi.App("shop")
 
     @app.job()
-    async def bill(order: Order) -> int:
+    async def bill(order: Order, job: corgi.Context) -> int:
+        assert job.message.header("corgi-argument-type")
         return 2 * order.pieces
 
     database = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))

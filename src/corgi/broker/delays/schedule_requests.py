@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from corgi.base.auth.access import Operation
 from corgi.base.cron import first_time_ms
-from corgi.base.declarations import Cron, Origin
+from corgi.base.declarations import ARGUMENT_TYPE, Cron, Origin
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.job_results import SUPPLEMENT
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
@@ -108,7 +109,7 @@ class ScheduleRequests(Service):
                 raise CorgiError("unsettled", "the schedule has changed meanwhile")
             return
         partition = 0 if stored is None else stored.partition
-        batch = encode_batch([(None, cron.value, (), 0)])
+        batch = encode_batch([(None, cron.value, cron.headers, 0)])
         message = s.ChangeSchedule(topic.topic, partition, topic.name, len(batch), cron.expression, cron.zone)
         message.check()
         route = self._router.to_publish(topic.topic, partition)
@@ -118,6 +119,8 @@ class ScheduleRequests(Service):
     def _is_as_declared(self, stored: Schedule | None, cron: Cron | None) -> bool:
         if stored is None:
             return cron is None
+        if cron is not None and tuple(read_batch(stored.batch, checked=True)[0].headers) != cron.headers:
+            return False
         return _agrees(stored, cron) and not (stored.owner and self._owners.why_suspended(stored.owner, stored.topic))
 
     @handles(s.ListSchedules, permission=rules.may_list, reply_filter=rules.visible_schedules)
@@ -185,7 +188,8 @@ def _agrees(stored: Schedule, cron: Cron | None) -> bool:
     if cron is None or (stored.cron, stored.zone, stored.missed) != (cron.expression, cron.zone, "once"):
         return False
     record = read_batch(stored.batch, checked=True)[0]
-    return record.key is None and not record.headers and (record.value or b"") == (cron.value or b"")
+    has_headers = any(name not in (ARGUMENT_TYPE, SUPPLEMENT) for name, _ in record.headers)
+    return record.key is None and not has_headers and (record.value or b"") == (cron.value or b"")
 
 
 def _order(one: Schedule | s.ScheduleInfo) -> tuple[bool, int, TopicId, str]:

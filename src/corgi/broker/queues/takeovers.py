@@ -113,13 +113,18 @@ class Takeovers(Service):
                 if failure is not None and failure.code != "disk-full":  # the worker's jobs may free the space
                     raise failure
             elif not self._is_in_force(queue, declaration):
-                return DeclareReply(OK)
+                return self._reply(queue)
             queue.awaited_until = self._host.clock.now() + GRACE_S
             self._check_at[queue] = queue.awaited_until
             topic, controls = self._topic_of(part), self._led.settled(part, queue.group).controls
             differs = any(getattr(controls, name) != declaration.limit(name) for name in LIMITS)
             differs = differs or await self._schedules.differs(topic, declaration.schedule, self._deadline())
-            return DeclareReply(OK, "", differs, self._may_write(client, topic.name))
+            return self._reply(queue, differs=differs, may_schedule=self._may_write(client, topic.name))
+
+    def _reply(self, queue: _Queue, *, differs: bool = False, may_schedule: bool = True) -> DeclareReply:
+        declared = self._declared(queue)
+        type_in_force = b"" if declared.in_force is None else declared.in_force.argument_type
+        return DeclareReply(OK, "", differs, may_schedule, declared.types, type_in_force)
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 

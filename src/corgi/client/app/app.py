@@ -26,7 +26,7 @@ from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox
 from corgi.client.app.runner import AppRun, Functions
 from corgi.client.app.signature import Signature, scope_of
-from corgi.client.arguments import Duration, between, seconds
+from corgi.client.arguments import Duration, as_bytes, between, seconds
 from corgi.client.consume.handlers.runner import RunStatistics
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY, RetryPolicy
 from corgi.client.consume.run import CONCURRENCY_MAX
@@ -137,12 +137,12 @@ class App:
             own_name = self._free_name(getattr(call, "__name__", None) if name is None else name)
             topic = f"{self.name}.{own_name}"
             signature = Signature(call, topic, scope_of(call, sys._getframe(1)))
-            cron = None if schedule is None else Cron(schedule, zone, _scheduled_value(signature, topic))
+            cron = None if schedule is None else _cron_of(schedule, zone, signature, topic)
             in_thread = not any(map(inspect.iscoroutinefunction, (call, inspect.unwrap(call))))
             kind = PlainFunction if in_thread else AsyncFunction
             execution = Execution(call, in_thread, policy, timeout_s)
             options = (policy.attempts, policy.backoff_s, policy.backoff_max_s, timeout_s)
-            queue = FunctionQueue(topic, partitions, limits, cron, options)
+            queue = FunctionQueue(topic, partitions, limits, cron, options, signature.type.hash)
             self._functions[own_name] = kind(self, signature, queue, execution)
             return self._functions[own_name]
 
@@ -259,8 +259,9 @@ def _check_limits(limits: QueueLimits, partitions: int) -> None:
         raise CorgiError("invalid-argument", f"concurrency must be at least the number of partitions, {partitions}")
 
 
-def _scheduled_value(signature: Signature, topic: str) -> bytes | None:
+def _cron_of(expression: str, zone: str, signature: Signature, topic: str) -> Cron:
     if signature.argument is not None and not signature.default:
         text = f"{topic} has a schedule, so nothing supplies its argument"
         raise CorgiError("invalid-argument", text, hint="remove the argument, or give it a default value")
-    return signature.encode(())
+    value = signature.encode(())
+    return Cron(expression, zone, as_bytes(value, "value"), signature.headers(value))

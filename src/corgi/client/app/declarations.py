@@ -42,12 +42,13 @@ class FunctionQueue(NamedTuple):
     partitions: int
     limits: QueueLimits
     schedule: Cron | None
-    options: tuple[float, ...] = ()
+    options: tuple[float, ...]
+    argument_type: bytes
 
     def declaration(self) -> Declaration:
         limits = change_of(cast("QueueLimits", {name: one for name, one in self.limits.items() if one is not None}))
-        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options))
-        return Declaration(sha256(encoded).digest()[:FINGERPRINT_BYTES], limits, self.schedule)
+        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options, self.argument_type))
+        return Declaration(sha256(encoded).digest()[:FINGERPRINT_BYTES], limits, self.schedule, self.argument_type)
 
 
 class Difference(NamedTuple):
@@ -108,13 +109,14 @@ async def override(mq: Corgi, declarations: Sequence[FunctionQueue]) -> None:
     await _each(store, declarations)
 
 
-async def prepare_worker(mq: Corgi, declarations: Sequence[FunctionQueue]) -> None:
-    """Create the topics and declare the functions before a worker attaches, and warn of what stays different."""
+async def prepare_worker(mq: Corgi, declarations: Sequence[FunctionQueue]) -> dict[str, DeclareReply]:
+    """Create the topics, declare the functions, and warn of what stays different. Return the replies by topic."""
+    by_topic: dict[str, DeclareReply] = {}
     topics = {topic.name: topic for topic in await mq.topics.list()}
     found = [one for declared in declarations for one in _topic_differences(mq, declared, topics)]
     await resolve_all([one for one in found if one.state == "missing"])
     try:
-        replies = await _each(partial(_declare, mq), declarations)
+        replies = await _each(partial(declare, mq), declarations)
     except CorgiError as error:
         if error.code != "unsupported-version":
             raise
@@ -131,9 +133,10 @@ async def prepare_worker(mq: Corgi, declarations: Sequence[FunctionQueue]) -> No
     await resolve_all(added)
     for one in [one for one in found if one not in added]:
         _warn_of(one)
+    return by_topic
 
 
-async def _declare(mq: Corgi, declared: FunctionQueue) -> DeclareReply:
+async def declare(mq: Corgi, declared: FunctionQueue) -> DeclareReply:
     route = await route_of(mq._shell, declared.topic)
     request = Declare(route.topic, 0, GROUP, declared.declaration())
     request.check()
@@ -234,7 +237,9 @@ async def _store_limits(mq: Corgi, topic: str, limits: QueueLimits) -> None:
 
 
 async def _store_schedule(mq: Corgi, topic: str, cron: Cron) -> None:
-    await Schedules(mq._shell, Origin.APP).put(topic, topic, cron.value, cron=cron.expression, zone=cron.zone)
+    await Schedules(mq._shell, Origin.APP).put(
+        topic, topic, cron.value, cron=cron.expression, zone=cron.zone, headers=cron.headers
+    )
 
 
 def _is_same(stored: Schedule, cron: Cron) -> bool:

@@ -26,13 +26,12 @@ from corgi.client.corgi import Corgi
 from corgi.client.flows.replay.children import Call
 from corgi.client.flows.replay.following import following, running_job
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Item, Key, check_items, pair_of
+from corgi.client.publish.publishing import Key, check_items, pair_of
 from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import JobAddress, parse_id
 from corgi.client.results.job import JobStatus, SubmittedJob
 from corgi.client.results.outbox_jobs import OutboxJobOptions
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
-from corgi.client.values.supplements import Supplemented, headers_for, message_with, value_of
 
 A = TypeVarTuple("A")  # the type of the argument, if there is one
 V = TypeVar("V")
@@ -99,8 +98,7 @@ class Function(Callee[*A, R]):
             CorgiError: `codec` if the argument would not arrive equal, or as for `Corgi.submit`.
         """
         value, decode = self._signature.encode(argument), self._signature.result.decode
-        if (headers := following(headers_for(value, options.get("headers")), self.topic)) is not None:
-            options["headers"] = headers
+        options["headers"] = self._signature.headers(value, following(options.get("headers"), self.topic))
 
         def submit(mq: Corgi, timeout: Duration | None) -> Awaitable[SubmittedJob[R]]:
             if timeout is not None:
@@ -123,15 +121,14 @@ class Function(Callee[*A, R]):
             CorgiError: `codec` as for `submit`, or `invalid-argument` unless the app has an `AsyncStoredOutbox`.
         """
         outbox, value = checked_outbox(self._app.outbox, is_async=True), self._signature.encode(argument)
-        options["headers"] = headers_for(value, options.get("headers"))
+        options["headers"] = self._signature.headers(value, options.get("headers"))
         with self._app._sending(self.topic):
             return cast("str", await outbox.submit(transaction, self.topic, value, **options))
 
     async def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Submit a job and return its result, like `Corgi.request`. The job is cancelled if this call fails."""
         value, decode = self._signature.encode(argument), self._signature.result.decode
-        if (headers := following(headers_for(value, options.get("headers")), self.topic)) is not None:
-            options["headers"] = headers
+        options["headers"] = self._signature.headers(value, following(options.get("headers"), self.topic))
         result: R = await self._send(
             lambda mq, left: mq._submitter.request(self.topic, value, decode, left or timeout, options), timeout
         )
@@ -171,32 +168,36 @@ class Function(Callee[*A, R]):
 
     def message(self, *argument: *A, key: Key = None) -> Message[bytes]:
         """Return a message that calls this function once it is published, such as the callback of a batch."""
-        return message_with(self._signature.encode(argument), key, topic=self.topic)
+        return replace(self._job_of(argument, key), topic=self.topic)
 
-    def _encode_item(self, item: object) -> Item:
-        encode, declared = self._signature.encode, self._signature.argument
+    def _encode_item(self, item: object) -> Message[bytes]:
+        declared = self._signature.argument
         if isinstance(item, Message):
-            return replace(message_with(encode((item.value,)), item.key, item.headers), partition=item.partition)
-        key: Any = None
+            return self._job_of((item.value,), item.key, item.headers, item.partition)
         if type(item) is tuple and not (declared is not None and declared.is_tuple):
-            key, item = pair_of(item)
-        value = encode((item,))
-        return message_with(value, key) if type(value) is Supplemented else (key, value)
+            key, value = pair_of(item)
+            return self._job_of((value,), key)
+        return self._job_of((item,), None)
 
-    def _following_item(self, item: Item) -> Item:
+    def _job_of(
+        self, argument: tuple[object, ...], key: Key, headers: Headers | None = None, partition: int = -1
+    ) -> Message[bytes]:
+        value = self._signature.encode(argument)
+        fields = self._signature.headers(value, headers)
+        return Message("", partition, key=as_bytes(key, "key"), value=as_bytes(value, "value"), headers=fields)
+
+    def _following_item(self, job: Message[bytes]) -> Message[bytes]:
         """Return an encoded item as a job that the running job submits."""
-        job = _as_message(item)
-        headers = tuple(header_list(following(job.headers, self.topic) or ()))
-        return Message("", job.partition, key=job.key, value=job.value, headers=headers)
+        return replace(job, headers=tuple(header_list(following(job.headers, self.topic) or ())))
 
     # Callee
 
     def _call_of(self, *argument: *A, key: Key, headers: Headers | None, priority: int | None) -> Call:
-        return self._call_with([message_with(self._signature.encode(argument), key, headers)], priority)
+        return self._call_with([self._job_of(argument, key, headers)], priority)
 
     def _calls_of(self, items: Iterable[Any], priority: int | None) -> Call:
         check_items(items)
-        return self._call_with([_as_message(self._encode_item(item)) for item in items], priority)
+        return self._call_with(list(map(self._encode_item, items)), priority)
 
     def _call_with(self, jobs: list[Message[bytes]], priority: int | None) -> Call:
         def create(mq: Corgi) -> Awaitable[None]:
@@ -205,7 +206,7 @@ class Function(Callee[*A, R]):
         return Call(self.topic, jobs, priority, self._signature.result.decode, create)
 
     async def _run_here(self, job: Message[bytes]) -> R:
-        call, arguments = self._execution.call, self._signature.decode(value_of(job.value, job.headers), Context())
+        call, arguments = self._execution.call, self._signature.decode(job, Context())
         result: R = await (asyncio.to_thread(call, *arguments) if self._execution.in_thread else call(*arguments))
         return result
 
@@ -229,13 +230,6 @@ class Function(Callee[*A, R]):
             for declared in filter(None, (self._declaration, callback)):
                 await deadline.before(resolve(missing_topic(mq, declared)))
             return await send(mq, deadline.left())
-
-
-def _as_message(item: Item) -> Message[bytes]:
-    if isinstance(item, Message):
-        return replace(item, key=as_bytes(item.key, "key"))
-    key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
-    return Message(key=as_bytes(key, "key"), value=as_bytes(value, "value"))
 
 
 class AsyncFunction(Function[*A, R]):
@@ -269,7 +263,7 @@ class BlockingFunction(Generic[*A, R]):
         """Like `Function.submit_in`, with a synchronous outbox."""
         function = self._function
         outbox, value = checked_outbox(function._app.outbox, is_async=False), function._signature.encode(argument)
-        options["headers"] = headers_for(value, options.get("headers"))
+        options["headers"] = function._signature.headers(value, options.get("headers"))
         with function._app._sending(function.topic):
             return cast("str", outbox.submit(transaction, function.topic, value, **options))
 

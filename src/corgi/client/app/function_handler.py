@@ -19,7 +19,6 @@ from corgi.client.consume.handlers.threads import HandlerThreads, future_safe
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.flows.replay.following import running_job
 from corgi.client.flows.replay.steps import Steps
-from corgi.client.values.supplements import value_of
 
 NewSteps = Callable[[Delivered[bytes], asyncio.Task[None] | None], Steps]
 
@@ -81,9 +80,8 @@ class FunctionHandler:
         return returned  # noqa: RET504 - a hook may suppress an exception
 
     def _arguments(self, context: Context) -> tuple[object, ...]:
-        job = cast("Delivered[bytes]", context.message)
         try:
-            return self._signature.decode(value_of(job.value, job.headers), context)
+            return self._signature.decode(cast("Delivered[bytes]", context.message), context)
         except CorgiError as error:  # another attempt would fail in the same way
             raise Rejected(error.message) from error
 

@@ -13,6 +13,7 @@ from corgi.base.declarations import Declaration
 from corgi.client.app.declarations import GROUP, prepare_worker
 from corgi.client.app.function import Function
 from corgi.client.app.function_handler import FunctionHandler, Hooks
+from corgi.client.app.newer_jobs import NewerJobs
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handler_run import HandlerRun
 from corgi.client.consume.handlers.result_runner import ResultRunner
@@ -62,14 +63,17 @@ class AppRun(HandlerRun):
         self._step_threads = handler_pool(THREADS_MAX, "corgi-step")
         new_steps = partial(Steps, self._updates, skips, self._step_threads)
         handlers = {topic: FunctionHandler(one, hooks, new_steps) for topic, one in functions.items()}
+        self._newer = {topic: NewerJobs(mq, functions[topic], handler) for topic, handler in handlers.items()}
         super().__init__(
-            shell, handlers, options, run_options, RetryPolicy.from_arguments(1), order="key", decode=None,
+            shell, self._newer, options, run_options, RetryPolicy.from_arguments(1), order="key", decode=None,
             batches=None, results=True,
         )  # fmt: skip
 
     async def run(self, *, until_idle: bool) -> RunStatistics:
         with closing(self._updates), ExitStack() as stack:
             stack.callback(self._step_threads.shutdown, wait=False, cancel_futures=True)
+            for handler in self._newer.values():
+                stack.callback(handler.close)
             return await run_supervised(self, self._execute, self._supervised, self._mq._idle_runs_if(until_idle))
 
     async def _execute(self, stop: asyncio.Event) -> RunStatistics:
@@ -88,7 +92,9 @@ class AppRun(HandlerRun):
     async def _prepare(self) -> None:
         """Store what the functions declare, waiting through an outage."""
         declarations = [one._declaration for one in self._functions.values()]
-        await outlast_outage(self._shell, partial(prepare_worker, self._mq, declarations))
+        replies = await outlast_outage(self._shell, partial(prepare_worker, self._mq, declarations))
+        for topic, reply in replies.items():
+            self._newer[topic].learn(reply)
 
     def _new_runner(
         self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool

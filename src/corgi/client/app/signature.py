@@ -7,9 +7,15 @@ from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, get_args, get_type_hints
 
+from corgi.base.declarations import ARGUMENT_TYPE
 from corgi.base.errors import CorgiError
+from corgi.base.records import Header
+from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
 from corgi.client.app.context import Context
+from corgi.client.arguments import Headers
+from corgi.client.messages import Message
 from corgi.client.value_types import ValueType
+from corgi.client.values.supplements import value_of, with_supplement
 
 _HINT = "compare the value with the function's annotations"
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -27,6 +33,7 @@ class Signature:
 
     Attributes:
         argument: The type of the argument, or None if there is none.
+        type: That type as other deploys see it.
         default: The argument's default value, as a tuple with no or one item.
         context_name: The name of the parameter that takes the context, or "".
     """
@@ -47,6 +54,7 @@ class Signature:
             text = f"{name} must take at most one argument, and then optionally a corgi.Context, both by position"
             raise CorgiError("invalid-argument", text, hint="put several values into a dataclass")
         self.argument = ValueType(hints[arguments[0].name], f"the argument of {name}") if arguments else None
+        self.type = ArgumentType(hints[arguments[0].name] if arguments else NO_ARGUMENT, name)
         self.default = tuple([one.default for one in arguments if one.default is not one.empty])
         self.result = ValueType(hints["return"], f"the result of {name}")
 
@@ -59,10 +67,23 @@ class Signature:
             raise CorgiError("invalid-argument", text, hint="pass the argument by position, and options by keyword")
         return None if self.argument is None else self.argument.encode(arguments[0])
 
-    def decode(self, value: bytes | None, context: Context) -> tuple[object, ...]:
+    def headers(self, value: bytes | None, given: Headers | None = None) -> tuple[Header, ...]:
+        """Return the headers of a job with this value. The given ones may come from a job of another type."""
+        kept = [header for header in with_supplement(value, given) if header[0] != ARGUMENT_TYPE]
+        return (*kept, (ARGUMENT_TYPE, self.type.hash))
+
+    def decode(self, job: Message[bytes], context: Context) -> tuple[object, ...]:
         """Return the arguments for a stored job. Raises "codec"."""
-        arguments = () if self.argument is None else (self._argument_of(self.argument, value),)
+        arguments = () if self.argument is None else (self._argument_of(self.argument, job),)
         return (*arguments, context) if self.context_name else arguments
+
+    def loss(self, job: Message[bytes]) -> str:
+        """Describe what the function would not receive of a stored job's argument, or return ""."""
+        try:
+            argument = None if self.argument is None else self._argument_of(self.argument, job)
+            return self.type.loss(job.value, job.header(ARGUMENT_TYPE) or b"", argument) if job.value else ""
+        except CorgiError as error:
+            return error.message
 
     def completed(self, arguments: tuple[object, ...], keywords: Mapping[str, object]) -> tuple[object, ...]:
         """Return the arguments of a direct call, with a context of its own unless it has passed one."""
@@ -72,8 +93,16 @@ class Signature:
         bound.apply_defaults()
         return bound.args
 
-    def _argument_of(self, declared: ValueType, value: bytes | None) -> object:
+    def _argument_of(self, declared: ValueType, job: Message[bytes]) -> object:
         """A job without a value gets the default, because the function may have gained its argument in a deploy."""
+        value, sent_type = value_of(job.value, job.headers), job.header(ARGUMENT_TYPE)
+        if (
+            value is not None
+            and sent_type
+            and sent_type != self.type.hash
+            and (other := self.type.converted(value, sent_type))
+        ):
+            return other[0]
         if value is not None and (value or declared.is_raw):
             return declared.decode(value)
         if not self.default:

@@ -461,6 +461,9 @@ class Settling(Service):
         for offset in message.waits:
             if isinstance(taker := dispatch.in_flight.taker_of(offset), Worker):
                 taker.inherited.discard(offset)
+        for offset in set(message.postponed).difference(message.waits) if message.postponed else ():
+            if isinstance(taker := dispatch.in_flight.taker_of(offset), Worker) and taker in work.idle:
+                work.idle.move_to_end(taker)  # another worker, such as one with newer code, may be able to run it
         now_ms = self._led.steady_ms()
         for offset, delay_ms in message.again if applied else ():
             if dispatch.settled.has(offset):  # it was purged, or it expired, while it was in flight
