@@ -46,7 +46,7 @@ EXEMPT = {
     ),
     "The model of flows makes this call, or its form for coroutines.": (
         "BlockingContext",
-        "Context call call_all sleep step wait_for",
+        "Context call call_all race sleep step wait_for",
         "JobBatch send",
         "SubmittedJob send",
     ),

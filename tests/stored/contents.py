@@ -991,16 +991,57 @@ async def _check_keyed_timers(mq, topic):
     assert (await mq.timers.list(topic)).total == 0
 
 
+def _deciding_app(mq, name, prices):
+    """Return an app and its flow, whose step fails without prices."""
+    app = corgi.App(name, connection=corgi.connect(mq.servers, user="admin", password=PASSWORD, **PATIENT))
+
+    @app.job()
+    async def order(job: corgi.Context) -> list[int | str]:
+        try:
+            price = await job.step("price", prices.pop, returns=int)
+        except IndexError as error:
+            price = str(error)
+        winner, _ = await job.race("race", lost=job.wait_for("lost", int, timeout=None), won=job.sleep("won", 0))
+        return [price, winner, await job.wait_for("awaited", int, timeout=None)]
+
+    return app, order
+
+
+async def _write_decisions(mq, name):
+    """Leave a flow waiting, with a caught failure, a cancelled wait and a value that is set aside."""
+
+    async def has_set_aside():
+        return "set_aside" in [step.state for step in (await job.status()).steps]
+
+    app, order = _deciding_app(mq, name, [])
+    await mq.topics.create(f"{name}-ids", partitions=1, retention_ms=-1)
+    async with _working(app):
+        job = await order.submit()
+        await job.send("awaited", "four")
+        await eventually(has_set_aside)
+    await mq.publish(f"{name}-ids", job.id)
+
+
+async def _check_decisions(mq, name):
+    [job_id] = [message.value.decode() async for message in mq.replay(f"{name}-ids")]
+    app, order = _deciding_app(mq, name, [1])
+    async with _working(app):
+        assert [await order.job(job_id).send(wait, 4) for wait in ("lost", "awaited")] == [False, True]
+        assert await order.job(job_id).result(PATIENCE_S) == ["pop from empty list", "won", 4]
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
     await _write_declaration(mq, f"{prefix}-declared")
     await _write_keyed_timers(mq, f"{prefix}-keyed-timers")
+    await _write_decisions(mq, f"{prefix}-decisions")
 
 
 async def check_level_11(mq, prefix):
     """Check and use what ``write_level_11`` stored."""
     await _check_declaration(mq, f"{prefix}-declared")
     await _check_keyed_timers(mq, f"{prefix}-keyed-timers")
+    await _check_decisions(mq, f"{prefix}-decisions")
 
 
 WRITERS = {

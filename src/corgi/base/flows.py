@@ -28,6 +28,12 @@ TEXT_CHARACTERS_MAX = 1_000
 FIRST_TOKEN = "corgi-first-token"  # the header of a child that replaces a failed one: that one's token, ``masked``
 TOO_LARGE = "too_large"  # the state of an outcome whose result did not fit into the journal
 
+BACKOFF = "backoff"  # the state of a failed try that its step repeats by itself
+STORED = "stored"  # the state of a FAILURE that only the retry of a dead letter repeats
+OF_WAIT = "wait"  # the state of a PASSED or a CANCELLED after which the leader refuses values
+IN_TIME = "in time"  # the state of a SENT that the leader has compared with its wait's timeout
+FORMAT = 1  # of the journals that this release's workers understand: those with ``DECISIONS``
+
 assert TOPIC_NAME_MAX <= TEXT_CHARACTERS_MAX
 
 
@@ -35,22 +41,31 @@ class EntryKind(IntEnum):
     """The numbers are stored on disk and never change. The comments name the fields that each kind uses."""
 
     STEP = 1  # name, value; number: its duration in ms
-    FAILURE = 2  # name, text, generation; number: the run of the failed attempt; state: "stored" if it would repeat
+    FAILURE = 2  # name, text, generation: a retry repeats this try; number: the run of the failed attempt; state
     SLEEP = 3  # name; number: its duration in ms
     WAIT = 4  # name, generation; number: its timeout in ms, or -1; a call has one while retried children run
+    # A second WAIT of one generation has the time that is left, and only lets the leader accept values again.
     ELAPSED = 5  # name, generation: the sleep or the timeout is over
     CALL = 6  # name, generation; text: the children's topic; number: their count; value: their places
-    # The first CALL has its places in the order of the sorted arguments, and a digest of those in ``state``.
+    # The first CALL has its places in the order of the sorted arguments, and describes those in ``state``
+    # and ``supplement``.
     SUBMITTED = 7  # name, generation; value: the children's offsets, by position
-    SENT = 8  # name, value
+    SENT = 8  # name, value, state
     OUTCOME = 9  # name: the child's token; state, text, value; number: its offset
+    FAILED = 10  # name, generation, text, state; value: the exception of a step; number: its backoff in ms
+    PASSED = 11  # name, generation, state: the function has gone past this failure, so nothing repeats the try
+    CANCELLED = 12  # name, state; generation: the number of earlier uses of the name. The function has cancelled this.
+    SET_ASIDE = 13  # name, text; generation: the number of earlier values; value: the ``digest_of`` one that is unfit
+    PENDING = 14  # name, generation; number: the run. A retry repeats this call or wait if it has failed by then.
 
 
 ARRIVALS = frozenset((EntryKind.SENT, EntryKind.OUTCOME))  # these come from outside, and a job can wait for them
+DECISIONS = frozenset([kind for kind in EntryKind if kind >= EntryKind.FAILED])  # from level FLOW_DECISIONS on
+DIGEST_BYTES = 8
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One event of a flow. The leader sets ``time_ms``. A ``generation`` counts the repetitions of a call or a wait."""
+    """One event of a flow. The leader sets ``time_ms``. A ``generation`` counts the earlier tries of a name."""
 
     kind: int
     name: Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
@@ -96,6 +111,15 @@ def masked(value: bytes, token: bytes) -> bytes:
     except ValueError:
         return token
     return b"%0*x" % (TOKEN_CHARACTERS, number ^ int(derived_token(FIRST_TOKEN, token), 16))
+
+
+def digest_of_name(name: str) -> bytes:
+    return blake2b(name.encode(), digest_size=DIGEST_BYTES).digest()
+
+
+def digest_of(sent: Entry) -> bytes:
+    """Return the digest of a sent value's name, followed by that of the value."""
+    return digest_of_name(sent.name) + blake2b((sent.value or b"") + sent.supplement, digest_size=DIGEST_BYTES).digest()
 
 
 def encode_places(places: Iterable[tuple[int, int]]) -> bytes:

@@ -125,6 +125,7 @@ PROMISED_RESETS = Level(11)  # a reset that has begun in a topic is completed al
 CONFIRMED_TOKENS = Level(11)  # an operator can confirm the tokens of a restored backup
 AWAITED_WORKERS = Level(11)  # cleanup commands in a topic of the kind "tasks" are checked against every started group
 SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue workers and subscribers in a partition
+FLOW_DECISIONS = Level(11)  # a journal has the failures and cancellations that a function has seen
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
 

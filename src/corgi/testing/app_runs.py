@@ -36,7 +36,9 @@ class _TestRun(AppRun):
             if reply.is_busy:
                 return False
         stats = await self._mq.queues.stats(topic.name, group=GROUP)
-        return not (stats.ready or stats.running or stats.failing)
+        if stats.ready or stats.failing:
+            return False
+        return not stats.running or stats.running <= await self._worker.runner.count_idle(topic.name)
 
 
 async def run_until_idle(app: App, servers: str, only: Iterable[str] | None, skips: Skips) -> RunStatistics:

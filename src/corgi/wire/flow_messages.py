@@ -15,6 +15,7 @@ from corgi.wire.ranges import I64, check_batches, check_partition, check_range
 FLOWS_MAX = 500  # in one request
 ENTRIES_PER_REQUEST = 2_000
 CHILDREN_PER_REQUEST = 500
+WAIT_MS_MAX = 30_000
 _WRITTEN_BY_WORKERS = frozenset(EntryKind) - {EntryKind.SENT}
 
 
@@ -30,6 +31,8 @@ class FlowUpdate(WireMessage, frozen=True, array_like=True, gc=False):
         known: The number of entries that it has, of the journal that began at ``born_ms``.
         entries: The entries to append.
         awaits: End the job's postponement after this many further entries, unless the reply has entries of others.
+        attempt: Its number.
+        format: The newest ``flows.FORMAT`` that it understands. A newer journal is refused as "job-over".
     """
 
     token: bytes
@@ -38,12 +41,20 @@ class FlowUpdate(WireMessage, frozen=True, array_like=True, gc=False):
     born_ms: int = 0
     entries: tuple[Entry, ...] = ()
     awaits: int = 0
+    attempt: int = 1
+    format: int = 0
 
 
 class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
     """A journal's entries from ``first`` on. It has ``count`` in all, but a large reply omits the last ones.
 
-    The new entries of the request come last, and have no values here. ``run`` counts how often the job was reopened.
+    The new entries of the request come last, and have no values here.
+
+    Attributes:
+        run: How often the job was reopened.
+        forgiven: The number of attempts in this run that have failed before the last step was stored.
+        format: The newest ``flows.FORMAT`` that the leader stores.
+        is_handled: The job is a child, and its caller has gone past its failure.
     """
 
     error: int = 0
@@ -53,6 +64,9 @@ class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
     count: int = 0
     born_ms: int = 0
     run: int = 0
+    forgiven: int = 0
+    format: int = 0
+    is_handled: bool = False
 
 
 class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
@@ -71,6 +85,7 @@ class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
             _check_token(flow.token)
             check_range("an offset", flow.offset, 0, I64)
             check_range("known", flow.known, 0, I64)
+            check_range("attempt", flow.attempt, 1, I64)
             check_range("awaits", flow.awaits, 0, STEPS_MAX)
             if any(entry.kind not in _WRITTEN_BY_WORKERS for entry in flow.entries):
                 raise CorgiError("invalid-argument", "a worker cannot write this kind of entry")
@@ -92,6 +107,7 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
     Attributes:
         mark: The ``mark`` of a reply that preceded the parent's last UpdateFlows, or 0.
         stores: If False, this only reports which of the jobs are known.
+        handles: The parent goes past the failures of these jobs, so they must not run again. It needs no ``mark``.
     """
 
     TYPE: ClassVar[int] = 373
@@ -101,6 +117,7 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
     length: int
     mark: int = 0
     stores: bool = True
+    handles: bool = False
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -123,7 +140,7 @@ class SubmitChildrenReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
-    """Appends a SENT entry to the journal of an unfinished job, unless it has one with this name."""
+    """Appends a SENT entry to the journal of an unfinished or dead job, unless the name has a value or is over."""
 
     TYPE: ClassVar[int] = 374
     topic: TopicId
@@ -138,7 +155,7 @@ class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class SendValueReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``counts`` is False if another value was sent under this name first."""
+    """``counts`` is False if another value was sent under this name first, or if the wait or the job has ended."""
 
     TYPE: ClassVar[int] = 502
     error: int
@@ -147,22 +164,28 @@ class SendValueReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ReadFlow(WireRequest, frozen=True, array_like=True, gc=False):
-    """Returns a journal's entries from ``first`` on, without the values of steps, senders and children."""
+    """Returns a journal's entries from ``first`` on, without the values of steps, senders and children.
+
+    A running attempt passes ``wait_ms``, to wait that long for the entry ``first``. With ``is_idle``, it only waits.
+    """
 
     TYPE: ClassVar[int] = 375
     topic: TopicId
     partition: int
     token: bytes
     first: int = 0
+    wait_ms: int = 0
+    is_idle: bool = False
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         _check_token(self.token)
         check_range("first", self.first, 0, 2 * ENTRIES_MAX)
+        check_range("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)
 
 
 class ReadFlowReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``is_waiting``: the job is postponed. ``is_busy``: the leader has notices or wake-ups left in this partition."""
+    """``is_waiting``: the job is postponed or stays. ``is_busy``: the partition has notices or wake-ups left."""
 
     TYPE: ClassVar[int] = 503
     error: int

@@ -277,7 +277,7 @@ async def test_timeout_is_decided_once_and_starts_again_with_the_dead_letter(vir
     job, mq = await approve.submit(), await app.client()
     async with working(app):
         await asyncio.sleep(15)
-        assert await job.send("first", "too late")
+        assert not await job.send("first", "too late")
         assert "no value for 'second'" in (await failure_of(job)).error
         assert await steps_of(job) == {"first": "timed_out", "second": "timed_out"}
         await mq.dead_letters(approve.topic, group="workers").retry()
@@ -396,6 +396,15 @@ MISTAKES = {
     "'20' exceeds the limit of 20 steps": many,
     "'a' exceeds the limit of 20 steps": lambda job, flow: job.call_all("a", flow, ["x"] * 21),
     "can have at most 1000000 bytes": heavy,
+    "must be of type str, not float": lambda job, flow: job.call("a", flow, 7.0),
+    "not str": lambda job, flow: job.call_all("a", flow, "abc"),
+    "not 160": lambda job, flow: job.call("a", flow, "x", priority=160),
+    "is not a function": lambda job, _: job.step("a", same(1)),
+    "has no option 'number'": lambda job, _: job.step("a", same, number=1),
+    "attempts must be": lambda job, _: job.step("a", same, 1, attempts=0),
+    "needs its own attempts": lambda job, _: job.step("a", same, 1, backoff="5s"),
+    "final must be": lambda job, _: job.step("a", same, 1, final="Declined"),
+    "must be awaitable": lambda job, _: job.race("a", first=same),
     "would wait forever behind its caller": lambda job, flow: job.call("a", flow, "x", key="k"),
 }
 

@@ -9,7 +9,6 @@ from app_support import app_of, until_state, working
 
 import corgi
 from results_support import failure_of
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -176,7 +175,6 @@ async def test_stored_winner_of_a_race_outlasts_a_late_value(virtual_cluster):
     assert winners == {("reject", "ada")}
 
 
-@pytest.mark.known_issue("wait-interrupts-a-busy-branch")
 async def test_branch_that_is_busy_outside_a_step_finishes_before_the_wait(virtual_cluster):
     app, asked = app_of(virtual_cluster), []
 
@@ -192,10 +190,9 @@ async def test_branch_that_is_busy_outside_a_step_finishes_before_the_wait(virtu
     async with working(app):
         await until_state(job, "waiting")
         await asyncio.sleep(30)
-    expect(asked, ["approval"])
+    assert asked == ["approval"]
 
 
-@pytest.mark.known_issue("retry-repeats-a-caught-failure")
 async def test_retry_of_a_letter_keeps_a_failure_that_another_branch_has_caught(virtual_cluster):
     app, runs, broken = app_of(virtual_cluster), Counter(), {0, 1}
 
@@ -223,4 +220,159 @@ async def test_retry_of_a_letter_keeps_a_failure_that_another_branch_has_caught(
         await mq.dead_letters(flow.topic, group="workers").retry()
         await asyncio.sleep(20)
         assert (await job.status()).state == "succeeded"
-    expect(runs, {0: 1, 1: 2})
+    assert runs == {0: 1, 1: 2}
+
+
+@pytest.mark.parametrize("count", [1, 60])
+async def test_flows_that_stay_hold_no_slot_and_no_timeout(virtual_cluster, count):
+    app, running, starts = app_of(virtual_cluster, concurrency=1), [], []
+
+    async def work() -> None:
+        running.append(1)
+        await asyncio.sleep(0.1)
+        assert len(running) == 1
+        running.clear()
+
+    @app.job(attempts=1)
+    async def child() -> None:
+        await asyncio.sleep(0.3)
+        await work()
+
+    @app.job(attempts=1, timeout="2s")
+    async def flow(job: corgi.Context) -> None:
+        starts.append(1)
+        heartbeat = asyncio.create_task(asyncio.sleep(3600))
+        await asyncio.gather(job.call("child", child), job.sleep("nap", "10s"))
+        await job.step("work", work)
+        heartbeat.cancel()
+
+    jobs = [await flow.submit() for _ in range(count)]
+    async with working(app):
+        await asyncio.gather(*[job.result("5m") for job in jobs])
+    assert len(starts) == count
+
+
+async def test_flow_that_stays_leaves_at_once_when_its_worker_stops(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> str:
+        _, approval = await job.race("race", busy=asyncio.sleep(3600), sent=job.wait_for("approval", str, timeout=None))
+        return approval
+
+    job = await flow.submit()
+    async with working(app):
+        await until_state(job, "waiting")
+        began = virtual_cluster.now
+    assert virtual_cluster.now - began < 1
+    async with working(app):
+        await asyncio.sleep(50)
+        await job.send("approval", "ada")
+        assert await job.result("1s") == "ada"
+
+
+async def test_flows_past_the_limit_of_those_that_stay_are_postponed(virtual_cluster, monkeypatch):
+    monkeypatch.setattr("corgi.client.consume.handlers.lending.LENT_MAX", 2)
+    app, staying = app_of(virtual_cluster), set()
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> None:
+        staying.add(job.id)
+        try:
+            await job.race("race", busy=asyncio.sleep(3600), sent=job.wait_for("approval", str, timeout=None))
+        finally:
+            staying.remove(job.id)
+
+    jobs = [await flow.submit() for _ in range(5)]
+    async with working(app):
+        await asyncio.sleep(5)
+        assert len(staying) == 2
+        for job in jobs:
+            await job.send("approval", "ada")
+            await job.result("1s")
+
+
+async def join_by_wait(branch):
+    await asyncio.wait([asyncio.create_task(branch)])
+
+
+async def join_by_group(branch):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(branch)
+
+
+async def with_timeout(branch):
+    async with asyncio.timeout(100):
+        await branch
+
+
+SHAPES = {
+    "task": (asyncio.create_task, True),
+    "gather": (lambda branch: asyncio.gather(asyncio.gather(branch)), True),
+    "wait": (join_by_wait, True),
+    "task group": (join_by_group, True),
+    "timeout": (with_timeout, False),
+    "wait_for": (lambda branch: asyncio.wait_for(branch, 100), False),
+    "wait with a timeout": (lambda branch: asyncio.wait([asyncio.create_task(branch)], timeout=100), False),
+    "gather with a future": (lambda branch: asyncio.gather(branch, asyncio.shield(asyncio.sleep(8))), False),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_flow_is_suspended_only_if_nothing_else_can_continue_it(virtual_cluster, shape):
+    app, starts, (join, is_suspended) = app_of(virtual_cluster), [], SHAPES[shape]
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> None:
+        starts.append(1)
+        await join(job.sleep("nap", "5s"))
+
+    job = await flow.submit()
+    async with working(app):
+        await job.result()
+    assert len(starts) == 1 + is_suspended
+
+
+async def test_timeout_around_a_wait_ends_it_once(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> list[str]:
+        answers = []
+        while "ada" not in answers:
+            try:
+                async with asyncio.timeout(20):
+                    answers.append(await job.wait_for("approval", str, timeout=None))
+            except TimeoutError:
+                answers.append("late")
+        await job.sleep("later", "1s")
+        return answers
+
+    job = await flow.submit()
+    async with working(app):
+        await asyncio.sleep(50)
+        assert await job.send("approval", "ada")
+        assert await job.result("3s") == ["late", "late", "ada"]
+
+
+async def test_deploy_can_remove_and_reorder_the_steps_of_branches(virtual_cluster):
+    app, names, runs = app_of(virtual_cluster), ["a", "b", "c", "d"], []
+
+    async def work(name: str) -> str:
+        runs.append(name)
+        return name
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> list[str]:
+        async def in_order():
+            return [await job.step(name, work, name) for name in names]
+
+        values, _ = await asyncio.gather(in_order(), job.sleep("nap", "5s"))
+        return values
+
+    job = await flow.submit()
+    async with working(app):
+        await until_state(job, "waiting")
+        names[:] = ["d", "new", "b", "c"]
+        assert await job.result("10s") == names
+    assert runs == ["a", "b", "c", "d", "new"]

@@ -2,15 +2,17 @@
 
 import asyncio
 import threading
+import time
 from collections import Counter
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 
 import pytest
+from app_support import working
 
 import corgi
-from corgi.client.flows.replay.flow import Flow
 from corgi.testing.plugin import corgi_embedded
 from waiting import PATIENCE_S, eventually, eventually_sync
 
@@ -25,6 +27,24 @@ def double(number: int) -> int:
 
 def thread_name() -> str:
     return threading.current_thread().name
+
+
+@contextmanager
+def worker_of(app):
+    """Run an app in another thread during the block."""
+    stop = threading.Event()
+
+    async def work():
+        async with working(app):
+            await asyncio.to_thread(stop.wait)
+
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(asyncio.run, work())
+        try:
+            yield
+        finally:
+            stop.set()
+        worker.result()
 
 
 def states(job):
@@ -202,53 +222,119 @@ async def test_plain_steps_of_a_coroutine_do_not_share_asyncios_few_threads(corg
     assert await job.result() == {"ada"}
 
 
-@pytest.fixture
-def be_late(monkeypatch):
-    """Return a function that blocks its thread until the flow has asked the leader to wake it and got the answer."""
-    answers, update = threading.Semaphore(0), Flow._update
-
-    async def update_and_report(self, *entries, awaits=0):
-        await update(self, *entries, awaits=awaits)
-        if awaits:
-            self._loop.call_soon(answers.release)
-
-    monkeypatch.setattr(Flow, "_update", update_and_report)
-    monkeypatch.setattr("corgi.client.flows.replay.flow.THREAD_PAUSES", 100 * PATIENCE_S)
-    return lambda: answers.acquire(timeout=PATIENCE_S)
-
-
-def test_late_thread_stores_the_winner_of_a_race(corgi_embedded, be_late):
-    app = corgi.App("shop")
+def test_thread_of_a_pool_races_without_being_interrupted(corgi_embedded):
+    app, starts = corgi.App("shop"), []
 
     @app.job(attempts=1)
     def flow(job: corgi.Context) -> str:
+        starts.append(1)
         pool = ThreadPoolExecutor()
         waits = {pool.submit(job.sync.wait_for, name, str, timeout="1d"): name for name in ("pay", "cancel")}
         pool.shutdown(wait=False)
         [winner] = wait(waits, return_when=FIRST_COMPLETED).done
-        be_late()
+        time.sleep(0.3)
         return job.sync.step("winner", waits.get, winner, returns=str)
 
     job = flow.sync.submit()
     job.send("cancel", "ada")
-    corgi_embedded.run_until_idle_sync(app)
-    assert states(job)[0] == "succeeded"
-    assert job.result() == "cancel"
+    with worker_of(app):
+        assert job.result(PATIENCE_S) == "cancel"
+    assert len(starts) == 1
 
 
-def test_late_thread_begins_its_branch_before_the_job_waits(corgi_embedded, be_late):
-    app = corgi.App("shop")
+@pytest.mark.parametrize("is_joined", [True, False])
+def test_thread_that_is_busy_before_its_first_step_runs_to_its_end(corgi_embedded, is_joined):
+    app, interrupted, pool = corgi.App("shop"), threading.Event(), ThreadPoolExecutor()
 
     @app.job(attempts=1)
-    def flow(job: corgi.Context) -> None:
-        with ThreadPoolExecutor() as pool:
-            pool.submit(job.sync.wait_for, "pay", str, timeout="1d")
-            be_late()
-            pool.submit(job.sync.step, "charge", flow.sync.job(job.id).send, "pay", "ada", returns=bool)
+    def flow(job: corgi.Context) -> str:
+        def ask():
+            interrupted.wait(PATIENCE_S)
+            time.sleep(0.1)
+            job.sync.step("ask", flow.sync.job(job.id).send, "approval", "ada", returns=bool)
+
+        asking = pool.submit(ask)
+        try:
+            return job.sync.wait_for("approval", str, timeout=None)
+        finally:
+            interrupted.set()
+            wait([asking] * is_joined)
+
+    job = flow.sync.submit()
+    with pool, worker_of(app):
+        assert job.result(PATIENCE_S) == "ada"
+
+
+def test_gathered_threads_are_suspended_once_all_wait(corgi_embedded):
+    app, starts, asked = corgi.App("shop"), [], []
+    child = app.job()(double)
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> list[int]:
+        def busy():
+            time.sleep(0 if asked else 0.3)
+            asked.append(job.waiting)
+            return job.sync.call("double", child, 2)
+
+        starts.append(1)
+        return job.sync.gather(lambda: job.sync.wait_for("approval", int, timeout=None), busy)
 
     job = flow.sync.submit()
     corgi_embedded.run_until_idle_sync(app)
-    assert states(job) == ("succeeded", {"pay": "succeeded", "charge": "succeeded"})
+    assert states(job) == ("waiting", {"approval": "waiting", "double": "succeeded"})
+    assert (asked[0], len(starts)) == (False, 2)
+    job.send("approval", 1)
+    corgi_embedded.run_until_idle_sync(app)
+    assert job.result() == [1, 4]
+
+
+@pytest.mark.parametrize("style", ["gather", "pool"])
+def test_failed_step_in_a_thread_is_retried_unless_its_branch_has_gone_on(corgi_embedded, style):
+    app, runs = corgi.App("shop"), Counter()
+
+    def charge(name: str) -> str:
+        runs[name] += 1
+        if runs[name] == 1 and name != "fine":
+            raise ConnectionError(name)
+        return "charged"
+
+    @app.job()
+    def flow(job: corgi.Context) -> list[str]:
+        def branch(name):
+            try:
+                return job.sync.step(name, charge, name)
+            except ConnectionError:
+                if name != "caught":
+                    raise
+                return job.sync.step("release", str, "released", returns=str)
+
+        names = "caught", "flaky", "fine"
+        if style == "gather":
+            return job.sync.gather(*[partial(branch, name) for name in names])
+        with ThreadPoolExecutor(1) as pool:
+            return [future.result() for future in [pool.submit(branch, name) for name in names]]
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    assert job.result()[1:] == ["charged", "charged"]
+    assert runs["flaky"] == 2
+    assert style == "gather" or (job.result()[0], runs["caught"]) == ("released", 1)
+
+
+def test_cancellation_ends_a_thread_that_stays(corgi_embedded):
+    app, ended = corgi.App("shop"), threading.Event()
+
+    @app.job()
+    def flow(job: corgi.Context) -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(job.sync.sleep, "nap", "1d")
+        ended.set()
+
+    job = flow.sync.submit()
+    with worker_of(app):
+        eventually_sync(lambda: job.status().state == "waiting")
+        assert job.cancel()
+        assert ended.wait(PATIENCE_S)
 
 
 def test_interrupted_future_that_is_taken_for_a_failure_makes_no_dead_letter(corgi_embedded):
@@ -281,12 +367,10 @@ def test_error_beside_a_waiting_thread_fails_the_attempt(corgi_embedded, source)
 
     @app.job(attempts=1)
     def flow(job: corgi.Context) -> None:
-        with ThreadPoolExecutor() as pool:
-            mail = pool.submit(job.sync.step, "mail", fail_in, "step")
-            approval = pool.submit(job.sync.wait_for, "approval", int, timeout=None)
-        mail.result()
         try:
-            approval.result()
+            job.sync.gather(
+                lambda: job.sync.step("mail", fail_in, "step"), lambda: job.sync.wait_for("approval", int, timeout=None)
+            )
         finally:
             fail_in("finally")
 

@@ -3,6 +3,9 @@
 | Operation | Effect |
 |---|---|
 | ``("step", SECONDS, FAILURES)`` | A step that first fails some attempts. Each execution returns another value. |
+| ``("caught",)`` | A step that fails once. The flow catches that, and takes another step. |
+| ``("outside", SECONDS)`` | Work outside steps |
+| ``("race", SECONDS, SECONDS)`` | A race of two sleeps, each of which a step follows. Its value is the winner. |
 | ``("broken",)`` | A step that makes a dead letter, until letters are retried |
 | ``("sleep", SECONDS)`` | A sleep |
 | ``("wait", SECONDS, CATCHES)`` | A wait for a value. With ``CATCHES``, its timeout is a value too. |
@@ -15,7 +18,17 @@
 FUNCTIONS = ("one", "two", "three")
 DEPTH = 3
 TIMEOUT_S = 4  # the longest
-WEIGHTS = {"step": 6, "broken": 1, "sleep": 2, "wait": 3, "kill": 0.4, "stall": 0.4}
+WEIGHTS = {
+    "step": 6,
+    "broken": 1,
+    "sleep": 2,
+    "wait": 3,
+    "caught": 2,
+    "outside": 1,
+    "race": 1,
+    "kill": 0.4,
+    "stall": 0.4,
+}
 NESTING_WEIGHTS = {"call": 5, "call_all": 3, "branches": 3}
 
 
@@ -38,6 +51,10 @@ def _draw_operation(chance, depth):
     match kind:
         case "step":
             return kind, chance.choice((0, 0, 0, 0.01, 0.3, 2)), chance.choice((0, 0, 0, 1, 2))
+        case "outside":
+            return kind, chance.choice((0, 0.01, 2))
+        case "race":
+            return kind, chance.choice((0, 0.2, 2)), chance.choice((0, 0.2, 2))
         case "sleep":
             return kind, chance.choice((0, 0.005, 0.2, 2, 15))
         case "wait":
@@ -67,10 +84,10 @@ def branches_of(name, operation):
 
 
 def waits_in(operations):
-    """Yield the names of the waits of one job."""
+    """Yield the name and the timeout of each wait of one job."""
     for name, operation in operations:
         if operation[0] == "wait":
-            yield name
+            yield name, operation[1]
         elif operation[0] == "branches":
             for branch in branches_of(name, operation):
                 yield from waits_in(branch)

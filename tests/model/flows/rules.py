@@ -6,10 +6,11 @@ from typing import Any
 
 import msgspec
 
-from model.flows.plans import FUNCTIONS, branches_of, named
+from model.flows.plans import FUNCTIONS, branches_of, named, waits_in
 from model.states import Mismatch, State, expect
 
 TIMED_OUT = "timed out"
+CAUGHT = "caught"
 ROUNDING_S = 0.05
 
 
@@ -50,7 +51,6 @@ class Flow:
         reached_at: By name, when an attempt has first come there.
         offered: By name, the values that may have been sent. ``sent_at`` has the time at which one was accepted.
         errors: How many attempts have raised an exception. ``died_at`` has the times of the final ones.
-        worked_at: By step, when its work has first begun.
         offered_at: By value, when its sending began.
         postponed_at: By name, when a wait has first postponed the job. Its timeout had begun by then.
         lineage: What it shares with the children that replace it: its root's ID, and the places below that.
@@ -72,7 +72,6 @@ class Flow:
         self.sent_at = {}
         self.errors = 0
         self.died_at = []
-        self.worked_at = {}
         self.offered_at = {}
         self.postponed_at = {}
         self.lineage = (id_,) if parent is None else (*parent.lineage, task.place)
@@ -127,29 +126,24 @@ class Flow:
         if number > 1 + self.errors + disturbances:
             raise Mismatch("a wait uses an attempt", self.id, number)
 
-    def begin_work(self, name, attempt_began, now):
-        self.worked_at.setdefault(name, now)
+    def begin_work(self, name, attempt_began):
         if self.seen_at.get(name, inf) < attempt_began:
             raise Mismatch("a stored step runs again", self.id, name)
+        if name.endswith(".then") and self.seen_at.get(name.rsplit(".", 2)[0], inf) < attempt_began:
+            raise Mismatch("a branch runs after its race", self.id, name)
 
     def see(self, name, value, now):
-        if self.seen.get(name, value) != value and self._may_repeat(name):
-            del self.seen[name], self.seen_at[name]
         self.seen_at.setdefault(name, now)
         expect("value in a later attempt", value, self.seen.setdefault(name, value), self.id, name)
-
-    def _may_repeat(self, name):
-        """A retried dead letter also repeats a caught failure, unless a step was stored after that."""
-        failed_at = self.seen_at[name]
-        died_at = next((at for at in self.died_at if at >= failed_at), None)
-        if died_at is None or self.seen[name] not in (TIMED_OUT, ["dead"], ["cancelled"]):
-            return False
-        stored = [step for step in self.worked_at if self.seen_at.get(step, inf) < died_at]
-        return all(self.worked_at[step] < failed_at for step in stored)
 
     def end_delay(self, name, seconds, now):
         if now < self.reached_at[name] + seconds - ROUNDING_S:
             raise Mismatch("a sleep or a timeout ends early", self.id, name)
+
+    def may_have_timed_out(self, name, now):
+        """A dead flow's outcome can also have expired, and then nothing shows that its letter can be retried."""
+        seconds = dict(waits_in(named(self.task.plan)))[name]
+        return self.deaths or (seconds is not None and now >= self.reached_at.get(name, inf) + seconds - ROUNDING_S)
 
     def time_out(self, name, seconds, now):
         self.end_delay(name, seconds, now)
@@ -183,6 +177,10 @@ class Flow:
         match operation[0]:
             case "step" | "broken":
                 return value == self.seen.get(name) and value in self.executions[name]
+            case "caught":
+                return value == self.seen.get(name) and (value == CAUGHT or value in self.executions[name])
+            case "race":
+                return value == self.seen.get(name) and bool(self.executions[f"{name}.{value}.then"])
             case "wait":
                 return value == self.seen.get(name) and (value == TIMED_OUT or value in self.offered[name])
             case "branches":

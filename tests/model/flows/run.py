@@ -91,8 +91,9 @@ class FlowRun(Run):
             flow.offered[name] = [value]
             return
         flow.offered[name].remove(value)
-        if not (flow.offered[name] or flow.deaths or flow.has_returned or flow.may_be_cancelled):
-            raise Mismatch("an unfinished flow refuses a value", flow.id, name)
+        now = self.site.now()
+        if not (flow.offered[name] or flow.has_returned or flow.may_be_cancelled or flow.may_have_timed_out(name, now)):
+            raise Mismatch("a flow refuses a value that it can still read", flow.id, name)
 
     async def cancel(self, flow):
         self.say(f"cancelling {flow.id}")
@@ -177,7 +178,7 @@ class FlowRun(Run):
                     ended.add(flow)
                     continue
                 unfinished.append(flow)
-                for name in () if flow.must_be_cancelled else waits_in(named(flow.task.plan)):
+                for name, _ in () if flow.must_be_cancelled else waits_in(named(flow.task.plan)):
                     if name not in flow.sent_at and not flow.has_returned:
                         await self.send(flow, name)
             functions = FUNCTIONS if any(flow.deaths for flow in self.flows.values()) else ()

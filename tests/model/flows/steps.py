@@ -54,7 +54,7 @@ class Send(Step):
 
     async def perform(self, run, state):
         flows = [flow for flow in run.flows.values() if not flow.has_returned]
-        if waits := [(flow, name) for flow in flows for name in waits_in(named(flow.task.plan))]:
+        if waits := [(flow, name) for flow in flows for name, _ in waits_in(named(flow.task.plan))]:
             await run.send(*waits[self.wait % len(waits)])
 
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import corgi
 from corgi.base.job_results import FIRST_OFFSET, offset_in
-from corgi.client.flows.replay.flow import token_of_flow
+from corgi.client.flows.replay.journal_updates import token_of_flow
 from model.flows.plans import FUNCTIONS, branches_of, named
-from model.flows.rules import TIMED_OUT, Task
+from model.flows.rules import CAUGHT, TIMED_OUT, Task
 from model.states import Mismatch
 
 APP = "flows"
@@ -132,7 +132,7 @@ class _Attempt:
 
     async def _step(self, name, seconds, failures, error=None):
         async def work() -> int:
-            self._flow.begin_work(name, self._began, self._now())
+            self._flow.begin_work(name, self._began)
             self._run.idempotency_keys.use(self._flow, name, self._job.idempotency_key(name))
             await asyncio.sleep(seconds)
             if error is not None:
@@ -147,6 +147,24 @@ class _Attempt:
 
     async def _broken(self, name):
         return await self._step(name, 0, 0, corgi.FinalError(name) if self._task.repairs == self._run.repairs else None)
+
+    async def _caught(self, name):
+        try:
+            return await self._step(name, 0, 1)
+        except ConnectionRefusedError:
+            await self._step(f"{name}.remedy", 0, 0)
+            return CAUGHT
+
+    async def _outside(self, _, seconds):
+        await asyncio.sleep(seconds)
+
+    async def _race(self, name, *durations):
+        async def branch(key, seconds):
+            await self._job.sleep(f"{name}.{key}", seconds)
+            await self._step(f"{name}.{key}.then", 0, 0)
+
+        winner, _ = await self._job.race(name, **{key: branch(key, s) for key, s in zip("ab", durations, strict=True)})
+        return winner
 
     async def _sleep(self, name, seconds):
         await self._job.sleep(name, seconds)

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
@@ -21,16 +22,16 @@ from corgi.client.admin.queue_controls import QueueLimits, change_of
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import FunctionQueue
 from corgi.client.app.function import A, AsyncFunction, Execution, Function, Observer, PlainFunction, R
-from corgi.client.app.function_handler import Hooks
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox
-from corgi.client.app.runner import AppRun, Functions
+from corgi.client.app.runner import AppHooks, AppRun, Functions
 from corgi.client.app.signature import Signature, scope_of
 from corgi.client.arguments import Duration, as_bytes, between, seconds
 from corgi.client.consume.handlers.runner import RunStatistics
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY, RetryPolicy
 from corgi.client.consume.run import CONCURRENCY_MAX
 from corgi.client.corgi import Connecting, Corgi
+from corgi.client.flows.replay.step_work import Hooks
 
 H = TypeVar("H", bound=Callable[[Context], Iterator[None] | AsyncIterator[None]])
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,63}")
@@ -79,7 +80,7 @@ class App:
         self._connection = connection
         self._concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
         self._functions: dict[str, Function[*tuple[Any, ...], Any]] = {}
-        self._hooks = Hooks()
+        self._hooks = AppHooks(Hooks(), Hooks())
         self._own_link = None if connection is None else Link(lambda: connection)
         self._lent_links: list[Link] = []  # one for each run that was given a client
         self._around_submit: Callable[[str], AbstractContextManager[Observer | None]] | None = None
@@ -111,7 +112,7 @@ class App:
 
         Args:
             name: The name in its topic, `APP.NAME`, by default its own. State it if you rename the function.
-            attempts: The total number of attempts. With the default backoff, they last for about a day.
+            attempts: The number of attempts, in a flow since its last stored step. By default they last for a day.
             backoff: The delay before the second attempt. It doubles for each further attempt.
             backoff_max: The upper bound of that delay.
             timeout: The time limit of each attempt.
@@ -140,7 +141,7 @@ class App:
             cron = None if schedule is None else _cron_of(schedule, zone, signature, topic)
             in_thread = not any(map(inspect.iscoroutinefunction, (call, inspect.unwrap(call))))
             kind = PlainFunction if in_thread else AsyncFunction
-            execution = Execution(call, in_thread, policy, timeout_s)
+            execution = Execution(call, in_thread, replace(policy, restarts=bool(signature.context_name)), timeout_s)
             options = (policy.attempts, policy.backoff_s, policy.backoff_max_s, timeout_s)
             queue = FunctionQueue(topic, partitions, limits, cron, options, signature.type.hash)
             self._functions[own_name] = kind(self, signature, queue, execution)
@@ -154,15 +155,11 @@ class App:
         A plain generator runs in the same thread as the function. An asynchronous one runs on the event loop, outside
         all plain ones. Otherwise the first hook is the outermost.
         """
-        function: Any = hook
-        if inspect.isasyncgenfunction(function):
-            self._hooks.on_loop.append(asynccontextmanager(function))
-        elif inspect.isgeneratorfunction(function):
-            self._hooks.in_place.append(contextmanager(function))
-        else:
-            text = f"a hook must be a generator function, not {hook!r}"
-            raise CorgiError("invalid-argument", text, hint="add a yield where the job should run")
-        return hook
+        return _register(self._hooks.jobs, hook)
+
+    def around_step(self, hook: H) -> H:
+        """Like `around`, for the work of every step, which is stored after the hook. Use it for transactions."""
+        return _register(self._hooks.steps, hook)
 
     async def client(self) -> Corgi:
         """Return the app's connected client in this event loop, for any other call of the SDK. Do not close it."""
@@ -265,3 +262,15 @@ def _cron_of(expression: str, zone: str, signature: Signature, topic: str) -> Cr
         raise CorgiError("invalid-argument", text, hint="remove the argument, or give it a default value")
     value = signature.encode(())
     return Cron(expression, zone, as_bytes(value, "value"), signature.headers(value))
+
+
+def _register(hooks: Hooks, hook: H) -> H:
+    function: Any = hook
+    if inspect.isasyncgenfunction(function):
+        hooks.on_loop.append(asynccontextmanager(function))
+    elif inspect.isgeneratorfunction(function):
+        hooks.in_place.append(contextmanager(function))
+    else:
+        text = f"a hook must be a generator function, not {hook!r}"
+        raise CorgiError("invalid-argument", text, hint="add a yield where the job should run")
+    return hook

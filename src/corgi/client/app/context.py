@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from contextvars import ContextVar, copy_context
 from functools import partial
-from queue import SimpleQueue
 from typing import (
     Annotated,
     Any,
     Generic,
     Literal,
-    NamedTuple,
-    Protocol,
+    TypedDict,
     TypeVar,
     TypeVarTuple,
+    Unpack,
     cast,
     overload,
 )
@@ -30,10 +27,15 @@ from corgi.base.errors import CorgiError
 from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 from corgi.client.arguments import Duration, Headers, seconds
 from corgi.client.consume.delivered import Delivered
-from corgi.client.consume.handlers.threads import future_safe
+from corgi.client.flows.replay import calls, races, tries, waits
 from corgi.client.flows.replay.children import Call, first_token
-from corgi.client.flows.replay.errors import Interrupted, StepError
-from corgi.client.flows.replay.flow import Flow, token_of_flow
+from corgi.client.flows.replay.errors import StepError, as_final
+from corgi.client.flows.replay.flow import Flow
+from corgi.client.flows.replay.journal_updates import token_of_flow
+from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
+from corgi.client.flows.replay.steps import Steps
+from corgi.client.flows.replay.threads import Caller
+from corgi.client.flows.replay.tries import NO_OPTIONS, Errors, StepOptions
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
 from corgi.client.results.job import JobFailed
@@ -44,8 +46,18 @@ A = TypeVarTuple("A")
 V = TypeVar("V")
 R = TypeVar("R")
 Items = Iterable[V | tuple[Key, V] | Message[V]]
-_running: set[asyncio.Task[Any]] = set()  # the steps of threads; an event loop refers to its tasks only weakly
-_in_step: ContextVar[str] = ContextVar("corgi_step", default="")
+_NO_HOOKS = Hooks()
+
+
+class StepArguments(TypedDict, total=False):
+    """The keyword arguments of `Context.step`."""
+
+    returns: Any
+    attempts: int
+    backoff: Duration
+    backoff_max: Duration
+    timeout: Duration | None
+    final: Errors
 
 
 class Callee(ABC, Generic[*A, R]):
@@ -61,28 +73,14 @@ class Callee(ABC, Generic[*A, R]):
     async def _run_here(self, job: Message[bytes]) -> R: ...
 
 
-class Attempt(Protocol):
-    """The worker's side of a context. Only `loop` and `thread` may be used outside that event loop."""
-
-    loop: asyncio.AbstractEventLoop
-    thread: threading.Thread | None  # that of a plain function
-
-    def flow(self) -> Flow: ...
-
-    def run_in_thread(self, work: Callable[[], R]) -> Awaitable[R]: ...
-
-    def note_branch_thread(self) -> None: ...
-
-    @property
-    def is_waiting(self) -> bool: ...
-
-
 class Context:
     """The running job. A function receives it if its last parameter has this type.
 
-    `step`, `call`, `call_all`, `sleep` and `wait_for` each take a name that is unique within the job. A later attempt
-    runs the function from the top, and they then return what is stored under that name. While a job waits, its function
-    is cancelled. In a direct call they store nothing: `call` runs the other function here, and `sleep` returns at once.
+    `step`, `call`, `call_all`, `race`, `sleep` and `wait_for` each take a name that is unique within the job. A later
+    attempt runs the function from the top, and they then return what is stored under that name. While a job waits, its
+    function is cancelled.
+
+    In a direct call they store nothing: `call` runs the other function here, and `sleep` returns at once.
 
     Attributes:
         message: The stored message, with its key and headers and the calls `postpone` and `extend`. It is None if the
@@ -91,7 +89,7 @@ class Context:
 
     __slots__ = ("_attempt", "message")
 
-    def __init__(self, message: Delivered[bytes] | None = None, attempt: Attempt | None = None) -> None:
+    def __init__(self, message: Delivered[bytes] | None = None, attempt: Steps | None = None) -> None:
         self.message = message
         self._attempt = attempt
 
@@ -144,36 +142,31 @@ class Context:
         return flows.derived_token(token, name).decode()
 
     @overload
-    async def step(self, name: str, work: Callable[[*A], Awaitable[R]], *arguments: *A, returns: Any = ...) -> R: ...
+    async def step(
+        self, name: str, work: Callable[[*A], Awaitable[R]], *arguments: *A, **options: Unpack[StepArguments]
+    ) -> R: ...
     @overload
-    async def step(self, name: str, work: Callable[[*A], R], *arguments: *A, returns: Any = ...) -> R: ...
-    async def step(self, name: str, work: Callable[[*A], Any], *arguments: *A, returns: Any = INFERRED) -> Any:
-        """Call `work(*arguments)` and store its value, unless one is stored. An interrupted step runs again.
+    async def step(self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]) -> R: ...
+    async def step(self, name: str, work: Callable[[*A], Any], *arguments: *A, **options: Unpack[StepArguments]) -> Any:
+        """Call `work(*arguments)` and store its value or its exception, unless one is stored.
+
+        An interrupted step runs again. So does one whose exception fails the attempt, unless the function has first
+        taken another step.
 
         Args:
             name: The step's name.
             work: A coroutine function, or a plain function, which runs in a thread.
             *arguments: Its arguments, which are not stored.
-            returns: The type of the value. By default, the annotation of `work`.
+            **options: `returns` is the type of the value, by default the annotation of `work`. With `attempts`, the
+                step retries by itself, after `backoff` and `backoff_max` as in `App.job`, and its last error is final.
+                So are those of the classes in `final`. After `timeout`, one try raises `TimeoutError`.
 
         Raises:
-            CorgiError: `invalid-step`, `too-many-steps`, `record-too-large` or `codec`, which are final unless caught.
-                An exception of `work` passes, and nothing is stored.
+            CorgiError: `invalid-step`, `invalid-argument`, `too-many-steps`, `record-too-large` or `codec`, which are
+                final unless caught.
         """
-
-        async def run() -> Any:
-            marked = _in_step.set(name)
-            try:
-                if inspect.iscoroutinefunction(work):
-                    return await work(*arguments)
-                in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
-                in_context = partial(copy_context().run, partial(future_safe(work), *arguments))
-                returned = await in_thread(in_context)
-                return await returned if inspect.isawaitable(returned) else returned
-            finally:
-                _in_step.reset(marked)
-
-        return await self._step(name, type_of_step(name, work, returns), run)
+        in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
+        return await self._step(name, work, arguments, options, in_thread)
 
     async def call(
         self,
@@ -190,7 +183,8 @@ class Context:
             JobFailed: The child has ended without a result. That is final unless it is caught.
             CorgiError: As for `step`, or as for `Function.submit`.
         """
-        call = function._call_of(*argument, key=key, headers=headers, priority=priority)
+        with as_final():
+            call = function._call_of(*argument, key=key, headers=headers, priority=priority)
         [result] = await self._call(name, function, call, raises=True)
         return cast("R", result)
 
@@ -219,7 +213,7 @@ class Context:
     ) -> list[Any]:
         """Submit a child for each item, and return their results in that order once all have ended.
 
-        A later attempt may have the same items in another order. Other items get the results of their positions.
+        A later attempt may have the same items in another order. Other items are an error.
 
         Args:
             name: The step's name.
@@ -228,13 +222,27 @@ class Context:
             priority: The priority of every child.
             return_failures: Return a `JobFailed` in place of each missing result, instead of raising the first.
         """
-        return await self._call(name, function, function._calls_of(items, priority), raises=not return_failures)
+        return await self._call(name, function, _list_of(function, items, priority), raises=not return_failures)
+
+    async def race(self, name: str, /, **branches: Awaitable[R]) -> tuple[str, R]:
+        """Run branches until one ends, cancel the others, and return the winner's keyword and value.
+
+        Args:
+            name: The name of the step that stores the winner.
+            **branches: Steps, calls, sleeps, waits, or coroutines that take them. A cancelled call's child continues.
+
+        Raises:
+            CorgiError: As for `step`. An exception of the winner passes.
+        """
+        return await races.race(self._flow(name), name, branches)
 
     async def sleep(self, name: str, duration: Duration) -> None:
         """Wait for up to 30 days, counted from the first attempt that has come here."""
-        duration_ms = _milliseconds(duration, "the duration of a sleep")
-        if (flow := self._flow(name)) is not None:
-            await flow.sleep(name, duration_ms)
+        duration_ms = partial(_milliseconds, duration, "the duration of a sleep")
+        if (flow := self._flow(name)) is None:
+            duration_ms()
+        else:
+            await waits.sleep(flow, name, duration_ms)
 
     async def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
         """Return the value that `SubmittedJob.send` has sent under this name, before or during the wait.
@@ -248,24 +256,33 @@ class Context:
             WaitTimeoutError: No value has come in time.
             CorgiError: As for `step`, or `invalid-argument` in a direct call.
         """
-        timeout_ms = -1 if timeout is None else _milliseconds(timeout, "the timeout of a wait")
         if (flow := self._flow(name)) is None:
             raise CorgiError("invalid-argument", f"nobody can send {name!r} to a function that was called directly")
-        return cast("R", await flow.wait_for(name, value_type(Annotated[type_, "JSON"]), timeout_ms))
 
-    async def _step(self, name: str, type_: ValueType, run: Callable[[], Awaitable[Any]]) -> Any:
+        def timeout_ms() -> int:
+            return -1 if timeout is None else _milliseconds(timeout, "the timeout of a wait")
+
+        return cast("R", await waits.wait_for(flow, name, value_type(Annotated[type_, "JSON"]), timeout_ms))
+
+    async def _step(
+        self, name: str, work: Callable[..., Any], arguments: tuple[Any, ...], given: StepArguments, in_thread: InThread
+    ) -> Any:
+        with as_final():
+            type_, options = _step_arguments(name, work, given)
+        hooks = _NO_HOOKS if self._attempt is None else self._attempt.hooks
+        run = partial(run_work, name, partial(work, *arguments), hooks, self, in_thread)
         flow = self._flow(name)
-        return await (run() if flow is None else flow.step(name, type_, run))
+        return await (run() if flow is None else tries.step(flow, name, type_, run, options))
 
     async def _call(self, name: str, function: Callee[*tuple[Any, ...], Any], call: Call, *, raises: bool) -> list[Any]:
         if (flow := self._flow(name)) is not None:
-            return await flow.call(name, call, raises=raises)
+            return await calls.call(flow, name, call, raises=raises)
         return [await function._run_here(job) for job in call.jobs]
 
     def _flow(self, name: str) -> Flow | None:
         if self._attempt is None:
             return None
-        if outer := _in_step.get():
+        if outer := in_step.get():
             hint = "take it in the function itself, or make the outer step a child job"
             raise StepError("invalid-step", f"{name!r} is inside the step {outer!r}", hint=hint)
         if asyncio.get_running_loop() is not self._attempt.loop:
@@ -274,7 +291,7 @@ class Context:
 
 
 class BlockingContext:
-    """The steps of a `Context` for a plain function, as `job.sync`. Several threads can use them at once.
+    """The steps of a `Context` for a plain function, as `job.sync`. `gather` runs several at once.
 
     A wait ends the function with an exception that `except Exception` does not catch.
     """
@@ -282,28 +299,22 @@ class BlockingContext:
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    def step(self, name: str, work: Callable[[*A], R], *arguments: *A, returns: Any = INFERRED) -> R:
-        """Like `Context.step`, for a plain function, which runs in the caller's thread."""
-        requests: SimpleQueue[concurrent.futures.Future[_Outcome] | None] = SimpleQueue()
-
-        async def run_in_caller() -> Any:
-            request: concurrent.futures.Future[_Outcome] = concurrent.futures.Future()
-            requests.put(request)
-            return (await asyncio.wrap_future(request)).unwrapped()
-
-        if self._context._attempt is None:
+    def step(self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]) -> R:
+        """Like `Context.step`, for a plain function, which runs in the caller's thread unless it has a `timeout`."""
+        if (attempt := self._context._attempt) is None:
             return work(*arguments)
-        outcome = self._start(self._context._step(name, type_of_step(name, work, returns), run_in_caller))
-        outcome.add_done_callback(lambda _: requests.put(None))
-        if (request := requests.get()) is not None and request.set_running_or_notify_cancel():
-            marked = _in_step.set(name)
-            try:
-                request.set_result(_Outcome(future_safe(work)(*arguments)))
-            except BaseException as error:  # noqa: BLE001 - raised again below
-                request.set_result(_Outcome(error=error))
-            finally:
-                _in_step.reset(marked)
-        return cast("R", outcome.result().unwrapped())
+        caller = Caller()
+        in_thread = caller.run if options.get("timeout") is None else attempt.run_in_thread
+        return cast(
+            "R", attempt.threads.perform(self._context._step(name, work, arguments, options, in_thread), caller)
+        )
+
+    def gather(self, *branches: Callable[[], R]) -> list[R]:
+        """Call each function in a thread of its own, and return their values, or raise the first exception."""
+        if (attempt := self._context._attempt) is not None:
+            return self._run(attempt.threads.gather(branches))
+        with concurrent.futures.ThreadPoolExecutor(max(len(branches), 1)) as pool:
+            return list(pool.map(lambda branch: branch(), branches))
 
     def call(
         self,
@@ -341,7 +352,7 @@ class BlockingContext:
         return_failures: bool = False,
     ) -> list[Any]:
         """Like `Context.call_all`."""
-        call = function._calls_of(items, priority)  # in this thread, as a queryset needs
+        call = _list_of(function, items, priority)  # in this thread, as a queryset needs
         return self._run(self._context._call(name, function, call, raises=not return_failures))
 
     def sleep(self, name: str, duration: Duration) -> None:
@@ -356,45 +367,26 @@ class BlockingContext:
         if self._context._attempt is None:
             with concurrent.futures.ThreadPoolExecutor(1) as pool:  # the caller's thread may have an event loop
                 return pool.submit(asyncio.run, operation).result()
-        return cast("R", self._start(operation).result().unwrapped())
-
-    def _start(self, operation: Coroutine[Any, Any, R]) -> concurrent.futures.Future[_Outcome]:
-        attempt = cast("Attempt", self._context._attempt)
-        loop, is_branch = attempt.loop, threading.current_thread() is not attempt.thread
-        if asyncio._get_running_loop() is loop:
-            operation.close()
-            raise StepError("invalid-step", "job.sync would block the worker", hint="in a coroutine, await the step")
-        outcome: concurrent.futures.Future[_Outcome] = concurrent.futures.Future()
-
-        def ended(task: asyncio.Task[R]) -> None:
-            _running.discard(task)
-            error = Interrupted() if task.cancelled() else task.exception()
-            outcome.set_result(_Outcome(task.result()) if error is None else _Outcome(error=error))
-
-        def start() -> None:
-            if is_branch:
-                attempt.note_branch_thread()
-            _running.add(task := loop.create_task(operation))
-            task.add_done_callback(ended)
-
-        try:
-            loop.call_soon_threadsafe(start)
-        except RuntimeError:  # the worker has stopped
-            operation.close()
-            raise Interrupted from None
-        return outcome
+        return self._context._attempt.threads.perform(operation, Caller())
 
 
-class _Outcome(NamedTuple):
-    """It carries an exception between threads as it is. Futures replace some, such as ``TimeoutError``."""
+def _step_arguments(name: str, work: object, given: StepArguments) -> tuple[ValueType, StepOptions]:
+    if not callable(work):
+        if inspect.iscoroutine(work):
+            work.close()
+        hint = "pass the function and its arguments, without calling it"
+        raise StepError("invalid-step", f"the work of the step {name!r} is not a function", hint=hint)
+    options: dict[str, Any] = dict(given)
+    type_ = type_of_step(name, work, options.pop("returns", INFERRED))
+    if unknown := options.keys() - StepOptions._fields:
+        hint = "pass the arguments of its function by position, or with functools.partial"
+        raise StepError("invalid-step", f"the step {name!r} has no option {min(unknown)!r}", hint=hint)
+    return type_, StepOptions(**options) if options else NO_OPTIONS
 
-    value: Any = None
-    error: BaseException | None = None
 
-    def unwrapped(self) -> Any:
-        if self.error is not None:
-            raise self.error
-        return self.value
+def _list_of(function: Callee[V, R], items: Items[V], priority: int | None) -> Call:
+    with as_final():
+        return function._calls_of(items, priority)._replace(is_list=True)
 
 
 def _milliseconds(duration: Duration, subject: str) -> int:

@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from corgi.base.declarations import Declaration
 from corgi.client.app.declarations import GROUP, prepare_worker
 from corgi.client.app.function import Function
-from corgi.client.app.function_handler import FunctionHandler, Hooks
+from corgi.client.app.function_handler import FunctionHandler
 from corgi.client.app.newer_jobs import NewerJobs
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handler_run import HandlerRun
-from corgi.client.consume.handlers.result_runner import ResultRunner
+from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunStatistics
 from corgi.client.consume.handlers.supervision import SupervisedRun, handler_pool
 from corgi.client.consume.handlers.threads import THREADS_MAX
@@ -28,11 +28,19 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
 from corgi.client.flows.replay.flow import Skips
 from corgi.client.flows.replay.journal_updates import JournalUpdates
-from corgi.client.flows.replay.steps import Steps
+from corgi.client.flows.replay.step_work import Hooks
+from corgi.client.flows.replay.steps import Worker
 from corgi.client.results.watch import outlast_outage
 
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
 NO_SKIPS = Skips()
+
+
+class AppHooks(NamedTuple):
+    """The hooks around each job, and those around each step."""
+
+    jobs: Hooks
+    steps: Hooks
 
 
 class AppRun(HandlerRun):
@@ -42,7 +50,7 @@ class AppRun(HandlerRun):
         self,
         mq: Corgi,
         functions: Functions,
-        hooks: Hooks,
+        hooks: AppHooks,
         concurrency: int,
         stop: asyncio.Event | None,
         *,
@@ -61,8 +69,8 @@ class AppRun(HandlerRun):
         self._updates = JournalUpdates(mq)
         # The event loop's own executor has few threads, and the client needs them to resolve names.
         self._step_threads = handler_pool(THREADS_MAX, "corgi-step")
-        new_steps = partial(Steps, self._updates, skips, self._step_threads)
-        handlers = {topic: FunctionHandler(one, hooks, new_steps) for topic, one in functions.items()}
+        self._worker = Worker(self._updates, skips, self._step_threads, hooks.steps)
+        handlers = {topic: FunctionHandler(one, hooks.jobs, self._worker) for topic, one in functions.items()}
         self._newer = {topic: NewerJobs(mq, functions[topic], handler) for topic, handler in handlers.items()}
         super().__init__(
             shell, self._newer, options, run_options, RetryPolicy.from_arguments(1), order="key", decode=None,
@@ -102,7 +110,8 @@ class AppRun(HandlerRun):
         for topic, function in self._functions.items():
             policy = replace(function._execution.policy, chance=self._shell.chance)
             failures.topic_policies[topic] = replace(policy, backoff_s=0.0) if self._skips.backoffs else policy
-        return ResultRunner(self._shell, self._run_options, failures, None, targets)
+        self._worker.runner = LendingRunner(self._shell, self._run_options, failures, None, targets)
+        return self._worker.runner
 
     def _declarations(self) -> Mapping[str, Declaration]:
         return {topic: one._declaration.declaration() for topic, one in self._functions.items()}

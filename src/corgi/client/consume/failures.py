@@ -92,7 +92,7 @@ class FailureHandler:
         if isinstance(error, Postponed) and self.postpone_at_leader is not None:
             self.postpone_at_leader(message, error)
             return
-        delay_s = self.policy_of(message.topic).decide(message.attempt, error)
+        delay_s = self.policy_of(message.topic).decide(message.attempt - getattr(message, "forgiven", 0), error)
         reason = reason or error_text(error)
         if error.__traceback__ is not None and not logged:
             self._log_exception(message, error, last=delay_s is None)

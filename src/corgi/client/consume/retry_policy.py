@@ -69,12 +69,14 @@ class RetryPolicy:
         backoff_s: Delay after the first failure. It doubles with each further failure.
         backoff_max_s: Upper bound of the delay, before a jitter of 25 % either way.
         chance: Source of random numbers between 0 and 1.
+        restarts: The count starts again at each stored step, so only the handler knows whether attempts are left.
     """
 
     attempts: int
     backoff_s: float
     backoff_max_s: float
     chance: Callable[[], float]
+    restarts: bool = False
 
     @classmethod
     def from_arguments(

@@ -15,8 +15,12 @@ from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 
 _OWN_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL)
-_NAMING = (*_OWN_STEPS, EntryKind.FAILURE, EntryKind.SENT)
-StepState = Literal["succeeded", "failed", "waiting", "timed_out", "sent", "abandoned"]
+_NAMING = frozenset((*_OWN_STEPS, EntryKind.FAILED, EntryKind.FAILURE, EntryKind.SENT))
+_ORDERED = frozenset((*_OWN_STEPS, EntryKind.FAILED, EntryKind.CANCELLED))
+_RETRY_LIST = (EntryKind.FAILURE, EntryKind.PENDING)
+_CLOSING = frozenset((*_RETRY_LIST, EntryKind.CANCELLED, EntryKind.SET_ASIDE))
+_RECEIVED = "wait", "succeeded"
+StepState = Literal["succeeded", "failed", "waiting", "timed_out", "cancelled", "sent", "set_aside", "abandoned"]
 
 
 class JobChild(msgspec.Struct, frozen=True):
@@ -41,12 +45,12 @@ class JobStep(msgspec.Struct, frozen=True):
     Attributes:
         name: Its name.
         kind: "step", "call", "sleep" or "wait".
-        state: "waiting", "succeeded", "failed" or "timed_out". It is "sent" for a value that the job has not asked for
-            yet, and "abandoned" if the job has ended during a wait.
+        state: "waiting", "succeeded", "failed", "timed_out" or "cancelled", or "abandoned" if the job has ended during
+            a wait. A value that the job has not read is "sent", or "set_aside" if it does not fit its type.
         started: When it began, or None if that is not recorded.
         ended: When it ended, or None.
-        due: When a sleep or a timeout ends, or None.
-        error: The error of a failed step.
+        due: When a sleep, a timeout or a step's backoff ends, or None.
+        error: The error of a failed step, or why a value was set aside.
         children: The jobs of a call, in the order of its arguments.
     """
 
@@ -68,64 +72,115 @@ class Journal:
         arrivals: The number of sent values and outcomes among them.
         steps: The number of steps, for ``STEPS_MAX``.
         size: The bytes of their values.
-        last_failures: By name, the failures after which no attempt has stored anything.
-        last_endings: The names and generations of the outcomes and timeouts after which no step has been added.
+        own: The entries that show that the function has begun an operation, each after its position.
+        last_failures: By name, what a retry repeats, unless an attempt has stored something since.
+        closed_waits: The names for which the leader does not know the deadline of a wait that continues.
+        run: As in ``FlowState``, like ``forgiven`` and ``format``.
+        has_threads: Whether a suspension has overlooked a thread of the function.
     """
 
     def __init__(self, token: bytes) -> None:
         self.token = token
-        self.run = 0
+        self.run = self.forgiven = self.format = 0
+        self.has_threads = False
         self.restart(0)
 
     def restart(self, born_ms: int) -> None:
         self.born_ms = born_ms
         self.count = self.arrivals = self.steps = self.size = 0
         self.last_failures: dict[str, Entry] = {}
-        self.last_endings: set[tuple[str, int]] = set()
+        self.own: list[tuple[int, Entry]] = []
+        self.closed_waits: set[str] = set()
         self._entries: dict[tuple[int, str, int], Entry] = {}
-        self._generations: dict[str, int] = {}  # by name, in the order of the steps
+        self._positions: dict[int, int] = {}  # by the ``id`` of the entries that count
+        self._generations: dict[str, int] = {}  # of calls and waits; by name, in the order of the steps
         self._successes: dict[str, Entry] = {}  # by token, of the children that have succeeded after a failure
-        self._late: set[tuple[str, int]] = set()  # the waits that have timed out before their values came
+        self._values: dict[str, list[Entry]] = {}
+        self._failures: dict[str, Entry] = {}  # the latest of each name
+        self._cancelled: set[str] = set()
 
     def add(self, entry: Entry) -> None:
-        kind, name = entry.kind, entry.name
+        kind, name, position = entry.kind, entry.name, self.count
         self.count += 1
         self.size += entry.size
         if kind in flows.ARRIVALS:
             self.arrivals += 1
-        elif kind == EntryKind.FAILURE:
-            self.last_failures[name] = self._entries[kind, name, entry.generation] = entry
-        else:
+        elif kind in _RETRY_LIST:
+            self.last_failures[name] = entry
+        elif self.last_failures:
             self.last_failures = {}
-        if kind in _OWN_STEPS:
-            self.last_endings.clear()
-        if kind in _NAMING:
-            self.steps += name not in self._generations
-            self._generations[name] = max(self._generations.get(name, 0), entry.generation)
-        if self._entries.setdefault((kind, name, entry.generation), entry) is not entry:
-            if entry.state == "succeeded":
-                self._successes.setdefault(name, entry)
-        elif kind == EntryKind.OUTCOME:
-            self.last_endings.add((name, entry.generation))
-        elif kind == EntryKind.CALL and not entry.generation:
-            self.steps += max(entry.number - 1, 0)
+        if kind in _NAMING and name not in self._generations:
+            self.steps += 1
+            self._generations[name] = 0
+        if kind != EntryKind.STEP:
+            self._note(entry)
+        if self._entries.setdefault((kind, name, entry.generation), entry) is entry:
+            self.steps += max(entry.number - 1, 0) if kind == EntryKind.CALL and not entry.generation else 0
+            if kind in _ORDERED:
+                self.own.append((position, entry))
+        elif entry.state == "succeeded":
+            self._successes.setdefault(name, entry)
+        if kind == EntryKind.SENT or self._entries[kind, name, entry.generation] is entry:
+            self._positions[id(entry)] = position
+
+    def _note(self, entry: Entry) -> None:
+        kind, name = entry.kind, entry.name
+        if kind in (EntryKind.WAIT, EntryKind.CALL):
+            self._generations[name] = max(self._generations[name], entry.generation)
+            self.closed_waits.discard(name)
+            self._cancelled.discard(name)
         elif kind == EntryKind.SENT:
-            wait = self.get(EntryKind.WAIT, name, self.generation_of(name))
-            if wait is not None and 0 <= wait.number < entry.time_ms - wait.time_ms:  # no worker has noticed that yet
-                self._late.add((name, wait.generation))
-        elif kind == EntryKind.ELAPSED and self.received(name, entry.generation) is None:
-            self._late.add((name, entry.generation))
-            self.last_endings.add((name, entry.generation))
+            self._values.setdefault(name, []).append(entry)
+        elif kind in (EntryKind.FAILED, EntryKind.FAILURE):
+            self._failures[name] = entry
+        elif kind == EntryKind.CANCELLED:
+            self._cancelled.add(name)
+        if kind in _CLOSING:
+            self.closed_waits.add(name)
 
     def get(self, kind: EntryKind, name: str, generation: int = 0) -> Entry | None:
         return self._entries.get((kind, name, generation))
 
+    def has(self, entry: Entry) -> bool:
+        return (entry.kind, entry.name, entry.generation) in self._entries
+
+    def has_step(self, name: str) -> bool:
+        return name in self._generations
+
+    def position(self, entry: Entry | None) -> int:
+        """Return the number of entries before one that counts. Any other comes after all."""
+        return self._positions.get(id(entry), self.count)
+
     def generation_of(self, name: str) -> int:
+        """Return the latest try of a call or a wait."""
         return self._generations.get(name, 0)
+
+    def is_repeated(self, name: str, generation: int) -> bool:
+        """Return whether a failed attempt has given up this try of a step, so that the next one takes its place."""
+        return bool(self.get(EntryKind.FAILURE, name, generation) and not self.get(EntryKind.PASSED, name, generation))
+
+    def count_set_aside(self, name: str) -> int:
+        number = 0
+        while self.get(EntryKind.SET_ASIDE, name, number) is not None:
+            number += 1
+        return number
+
+    def last_set_aside(self, name: str) -> Entry | None:
+        return self.get(EntryKind.SET_ASIDE, name, self.count_set_aside(name) - 1)
+
+    def value(self, name: str) -> Entry | None:
+        """Return the first value with this name that was not set aside."""
+        values, number = self._values.get(name, ()), self.count_set_aside(name)
+        return values[number] if number < len(values) else None
 
     def received(self, name: str, generation: int) -> Entry | None:
         """Return the value that a wait has received in time."""
-        return None if (name, generation) in self._late else self.get(EntryKind.SENT, name)
+        sent, wait = self.value(name), self.get(EntryKind.WAIT, name, generation)
+        if sent is None or wait is None or self.position(sent) < self.position(wait):
+            return sent
+        is_overdue = sent.state != flows.IN_TIME and 0 <= wait.number < sent.time_ms - wait.time_ms
+        has_elapsed = self.position(self.get(EntryKind.ELAPSED, name, generation)) < self.position(sent)
+        return None if is_overdue or has_elapsed else sent
 
     def outcome(self, child: bytes, *, latest: bool = False) -> Entry | None:
         """Return a child's first outcome or, with ``latest``, also a success after its dead letter was retried."""
@@ -148,12 +203,23 @@ class Journal:
         return list(children.values())
 
     def listed(self, *, has_ended: bool) -> Iterator[JobStep]:
-        """Yield the steps in the order in which they were first stored."""
+        """Yield the steps in the order in which they were first stored, each after its values that were not read."""
         for name in self._generations:
             step = self._step(name)
-            yield msgspec.structs.replace(step, state="abandoned") if has_ended and step.state == "waiting" else step
+            yield from self._unread(name, is_received=step is not None and (step.kind, step.state) == _RECEIVED)
+            if step is not None and step.state == "waiting" and (has_ended or name in self._cancelled):
+                yield msgspec.structs.replace(step, state="cancelled" if name in self._cancelled else "abandoned")
+            elif step is not None:
+                yield step
 
-    def _step(self, name: str) -> JobStep:
+    def _unread(self, name: str, *, is_received: bool) -> Iterator[JobStep]:
+        for number, sent in enumerate(self._values.get(name, ())):
+            if (misfit := self.get(EntryKind.SET_ASIDE, name, number)) is not None:
+                yield JobStep(name, "wait", "set_aside", None, _time(sent), error=misfit.text)
+            elif not is_received:
+                yield JobStep(name, "wait", "sent", None, _time(sent))
+
+    def _step(self, name: str) -> JobStep | None:
         generation = self.generation_of(name)
         elapsed = self.get(EntryKind.ELAPSED, name, generation)
         if (call := self.get(EntryKind.CALL, name, generation)) is not None:
@@ -164,16 +230,20 @@ class Journal:
             due = as_datetime(sleep.time_ms + sleep.number)
             return JobStep(name, "sleep", "succeeded" if elapsed else "waiting", _time(sleep), _time(elapsed), due)
         if (wait := self.get(EntryKind.WAIT, name, generation)) is not None:
-            sent = self.received(name, generation)
+            sent = None if name in self._cancelled else self.received(name, generation)
             state: StepState = "succeeded" if sent else "timed_out" if elapsed else "waiting"
             ended = None if (end := sent or elapsed) is None else as_datetime(max(end.time_ms, wait.time_ms))
             limit = None if wait.number < 0 else as_datetime(wait.time_ms + wait.number)
             return JobStep(name, "wait", state, _time(wait), ended, limit)
         if (step := self.get(EntryKind.STEP, name)) is not None:
             return JobStep(name, "step", "succeeded", as_datetime(step.time_ms - step.number), _time(step))
-        if (failure := self.get(EntryKind.FAILURE, name, generation)) is not None:
-            return JobStep(name, "step", "failed", None, _time(failure), error=failure.text)
-        return JobStep(name, "wait", "sent", None, _time(self.get(EntryKind.SENT, name)))
+        if (failure := self._failures.get(name)) is None:
+            return None
+        if failure.state == flows.BACKOFF:
+            return JobStep(
+                name, "step", "waiting", due=as_datetime(failure.time_ms + failure.number), error=failure.text
+            )
+        return JobStep(name, "step", "failed", None, _time(failure), error=failure.text)
 
     def _call(self, call: Entry) -> JobStep:
         children = [

@@ -65,8 +65,8 @@ async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object) -> 
         return
     if (await job.status()).ended:
         raise CorgiError("job-over", "the job has already ended", hint="its status shows how")
-    text = f"the job was already sent another value for {name!r}"
-    raise CorgiError("invalid-step", text, hint="only the first value for each name counts")
+    text = f"the job was already sent another value for {name!r}, or that wait has ended"
+    raise CorgiError("invalid-step", text, hint="only the first value for each name counts; its status shows the wait")
 
 
 def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> str:

@@ -54,6 +54,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._tasks: list[SimTask[Any]] = []
         self._over = False
         self._beyond_s = 0.0  # how far this loop has advanced since the run ended
+        self.set_task_factory(_numbered_task)
 
     # ---- the simulator's side
 
@@ -138,9 +139,8 @@ class SimLoop(asyncio.BaseEventLoop):
         name: object = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        self._number += 1
-        task = SimTask(self._number, coro, loop=self, name=str(name), context=context)
-        self._tasks.append(task)
+        factory: Any = self.get_task_factory()
+        task: asyncio.Task[T] = factory(self, coro, name=str(name), context=context)
         return task
 
     def get_debug(self) -> bool:
@@ -211,3 +211,9 @@ class SimLoop(asyncio.BaseEventLoop):
     def _drop_cancelled(self) -> None:
         while self._timers and self._timers[0][2].cancelled():
             heapq.heappop(self._timers)
+
+
+def _numbered_task(loop: Any, coro: Any, **options: Any) -> SimTask[Any]:
+    loop._number += 1
+    loop._tasks.append(task := SimTask(loop._number, coro, loop=loop, **options))
+    return task

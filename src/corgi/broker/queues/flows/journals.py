@@ -11,7 +11,8 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -97,6 +98,7 @@ class Journals:
     Attributes:
         watched: The jobs that the leader has to act on.
         own: For the batches of this object that follow an unapplied notice, the end offset by the first one.
+        readers: By token, the requests that wait for the next entry, and whether the attempt of each is idle.
         written: Called after each round that has stored something.
     """
 
@@ -108,6 +110,7 @@ class Journals:
         self.watched = WatchList()
         self.cursors = Cursors()
         self.own: dict[int, int] = {}
+        self.readers: dict[bytes, dict[Future[None], bool]] = {}
         self.written: Callable[[], object] = lambda: None
         self._host = host
         self._newest = newest
@@ -132,7 +135,24 @@ class Journals:
             change.outcome.fail(error)
         for change in self._applying:
             change.outcome.fail(CorgiError("timeout", "the write was interrupted, and may have taken effect"))
+        self._wake_readers(list(self.readers))
         self._arrived.finish()
+
+    @contextmanager
+    def awaiting(self, token: bytes, *, is_idle: bool) -> Iterator[Future[None]]:
+        """Yield a future that is done once this token's head has changed, or this object has ended."""
+        changed: Future[None] = Future()
+        self.readers.setdefault(token, {})[changed] = is_idle
+        try:
+            yield changed
+        finally:
+            del self.readers[token][changed]
+            if not self.readers[token]:
+                del self.readers[token]
+
+    def _wake_readers(self, tokens: Iterable[bytes]) -> None:
+        for changed in [one for token in tokens for one in self.readers.get(token, ())]:
+            changed.finish()
 
     def reader(self, log: PartitionLog) -> JobReader:
         """Return a reader for a log in the same Paxos group."""
@@ -287,6 +307,8 @@ class Journals:
                 self.watched.replace(token, was, watched)
         if len(self._heads) > 2 * CACHED_HEADS:
             self._heads = dict(list(self._heads.items())[-CACHED_HEADS:])
+        if self.readers:
+            self._wake_readers(round_.changed)
         self.written()
 
 

@@ -31,7 +31,7 @@ NOTICE_PREFIX = b"notice/"
 T = TypeVar("T")
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """What the leader knows about one token.
 
     Attributes:
@@ -44,9 +44,13 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_cancelled: Its parent was cancelled. Without a ``parent``, that has happened before it was submitted.
         wake_at: The ``count`` at which to end its postponement, or 0.
         wake: The ``version`` in which a wake-up became due, or 0 once it is done.
-        sent: For each SENT entry, a digest of its name followed by one of its value.
+        sent: The ``digest_of`` each SENT entry that was not set aside.
         timer: The ID of a delayed job's timer, which is due at ``due_ms``.
         letter: The offset of its dead letter, or -1 if none has been found.
+        format: The ``flows.FORMAT`` that its entries need.
+        forgiven: The number of attempts in this run that have failed before the last step was stored.
+        deadlines: By the digest of its name, until when a wait without a value accepts one. It is 0 if that has ended.
+        is_handled: Its parent has gone past its failure.
     """
 
     born_ms: int
@@ -66,6 +70,10 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timer: bytes = b""
     due_ms: int = 0
     letter: int = -1
+    format: int = 0
+    forgiven: int = 0
+    deadlines: dict[bytes, int] | None = None
+    is_handled: bool = False
 
     def with_wake_up(self) -> Head:
         """Return this head with a new wake-up, for its next version."""

@@ -7,9 +7,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from corgi.base import flows, levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
-from corgi.base.flows import EntryKind
+from corgi.base.flows import Entry, EntryKind
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.job_results import source_of, token_of
 from corgi.base.part_names import is_steps_name, source_of_steps
@@ -34,6 +35,7 @@ from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.topics import Topic
 from corgi.wire import flow_messages as f
+from corgi.wire.outcome_messages import JobQuery
 
 START_S = 3.0  # for which a request waits while the partition's flows are being loaded
 _WITH_PUBLIC_VALUES = (EntryKind.CALL, EntryKind.SUBMITTED)  # but the digest of a call's arguments is private
@@ -81,11 +83,12 @@ class Flows(Service):
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = (await self._leader_of(part)).journals
             machine, log = self._host.groups[part.group].machine, part.log
+            newest_format = self._format(part)
 
             def update(round_: Round, flow: f.FlowUpdate) -> Head | CorgiError:
                 if flow.offset >= log.end or machine.ending_of(log, flow.offset) is not None:
                     return job_over(flow.offset)
-                return edits.update(round_, flow, is_postponed=journals.is_postponed(flow.offset))
+                return edits.update(round_, flow, newest_format, is_postponed=journals.is_postponed(flow.offset))
 
             def edit(round_: Round) -> tuple[int, list[Head | CorgiError]]:
                 return round_.now_ms, [update(round_, flow) for flow in message.flows]
@@ -95,7 +98,7 @@ class Flows(Service):
             states: list[f.FlowState] = []
             room = READ_BYTES
             for flow, head in zip(message.flows, heads, strict=True):
-                states.append(await _state_of(journals, flow, head, now_ms, room))
+                states.append(replace(await _state_of(journals, flow, head, now_ms, room), format=newest_format))
                 room -= sum([one.size + len(one.text) for one in states[-1].entries])
         return f.UpdateFlowsReply(OK, "", tuple(states), self._host.wall_ms())
 
@@ -115,7 +118,10 @@ class Flows(Service):
             journals = (await self._leader_of(part)).journals
 
             def edit(round_: Round) -> tuple[Round, int, dict[bytes, int | None]] | None:
-                if round_.cursors.swept > message.mark:
+                if message.handles and self._format(part):
+                    for token in jobs:
+                        edits.handle_child(round_, token, message.parent)
+                elif round_.cursors.swept > message.mark:
                     return None
                 heads = {token: round_.heads[token] for token in jobs}
                 if new := [token for token, head in heads.items() if head is None and message.stores]:
@@ -134,6 +140,10 @@ class Flows(Service):
         new = [token for token in jobs if token not in known]
         offsets = known | {token: round_.job_offsets[batch] + at for at, token in enumerate(new)}
         return f.SubmitChildrenReply(OK, "", tuple([offsets[token] for token in jobs]), mark)
+
+    def _format(self, part: Partition) -> int:
+        """Return the newest format that the partition's journals may have."""
+        return flows.FORMAT if self._host.groups[part.group].level >= levels.FLOW_DECISIONS else 0
 
     def _children_in(self, message: f.SubmitChildren, payload: memoryview) -> dict[bytes, RecordFields]:
         route = self._router.to_publish(message.topic, message.partition)
@@ -155,6 +165,8 @@ class Flows(Service):
             await self._tools.led.barrier(part)
             reports = await self._tools.reports(part, [message.job])
             job = reports[0].query if reports else None
+            if reports and reports[0].state == "dead":  # the retry of its letter may need the value
+                job = JobQuery(message.job.token, Offset(reports[0].offset))
             if job is None:  # a repeated request may find that its value has let the job finish
                 return f.SendValueReply(OK, "", await self._was_sent(part, message))
             if job.offset < 0 and not job.timer:
@@ -171,12 +183,14 @@ class Flows(Service):
             return False
         heads = await (await self._leader_of(part)).journals.heads([message.job.token])
         head = heads[message.job.token]
-        return head is not None and edits.digest_of(message.entry) in head.sent
+        return head is not None and flows.digest_of(message.entry) in head.sent
 
     @handles(f.ReadFlow, permission=awaits_jobs, messaging=True)
     async def read_flow(self, client: ClientSession, message: f.ReadFlow) -> f.ReadFlowReply:
         """Read without the leader's memory, so that this also works in a standby and in a frozen topic."""
         async with self._tools.led.leading(message.topic, message.partition) as part:
+            if message.wait_ms:
+                await self._await_entry(part, message)
             await self._tools.led.barrier(part)
             log = self._steps_log(part)
             if log is None:
@@ -188,13 +202,19 @@ class Flows(Service):
             if head is None:
                 return f.ReadFlowReply(OK, is_busy=is_busy)
             entries = await journals.entries(message.token, message.first, head.count)
-            shown = [
-                replace(one, state="") if one.kind in _WITH_PUBLIC_VALUES else replace(one, value=None, supplement=b"")
-                for one in entries
-            ]
-            state = f.FlowState(OK, "", message.first, tuple(shown), head.count, head.born_ms, head.run)
+            state = _state(head, message.first, list(map(_public_part, entries)))
             tries = self._tools.led.settled(part, part.log.settings.results_group).tries
-            return f.ReadFlowReply(OK, "", state, head.offset in tries and tries[head.offset].postponed, is_busy)
+            is_postponed = head.offset in tries and tries[head.offset].postponed
+            is_staying = leader is not None and any(leader.journals.readers.get(message.token, {}).values())
+            return f.ReadFlowReply(OK, "", state, is_postponed or is_staying, is_busy)
+
+    async def _await_entry(self, part: Partition, message: f.ReadFlow) -> None:
+        leader = self._leaders.get(part.group, {}).get((message.topic, message.partition))
+        if leader is not None:
+            with leader.journals.awaiting(message.token, is_idle=message.is_idle) as changed:
+                head = (await leader.journals.heads([message.token]))[message.token]
+                if head is None or head.count <= message.first:
+                    await self._tools.sleeps.at_most(changed, message.wait_ms / 1000)
 
     # For other services
 
@@ -349,4 +369,15 @@ async def _state_of(
         return f.FlowState(error.kind.number, error.message)
     if first + len(entries) == own_from:
         entries += [replace(one, value=None, supplement=b"", time_ms=now_ms) for one in flow.entries]
-    return f.FlowState(OK, "", first, tuple(entries), head.count, head.born_ms, head.run)
+    return _state(head, first, entries)
+
+
+def _public_part(entry: Entry) -> Entry:
+    entry = replace(entry, supplement=b"")
+    return replace(entry, state="") if entry.kind in _WITH_PUBLIC_VALUES else replace(entry, value=None)
+
+
+def _state(head: Head, first: int, entries: list[Entry]) -> f.FlowState:
+    return f.FlowState(
+        OK, "", first, tuple(entries), head.count, head.born_ms, head.run, head.forgiven, is_handled=head.is_handled
+    )

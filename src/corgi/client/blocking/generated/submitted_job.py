@@ -64,8 +64,8 @@ class SubmittedJob(Generic[R]):
             value: Anything that has a JSON form of at most 512 KiB.
 
         Returns:
-            Whether the job has this value. False means that it has ended, or was sent another one first.
-            A value that comes after the wait's timeout is stored too, but the wait still times out.
+            Whether the job has this value. False means that it was sent another one first, or that the wait or the
+            job has ended. A dead job accepts a value for the retry of its letter.
 
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.

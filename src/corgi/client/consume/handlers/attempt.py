@@ -58,11 +58,13 @@ class Attempt:
         progress: Stores a job's progress, in a run with results.
         task: The worker's task, or None once the worker has ended.
         is_task_exposed: Whether the application may have kept that task; see ``attempt_scope``.
+        is_lent: Whether its handler only waits, and another worker has its slot; see ``lending``.
     """
 
     __slots__ = (
         "_at_most_once", "_delay_max_s", "_failures", "_loop", "batch", "checked_at", "copies", "copy",
-        "is_task_exposed", "keeper", "lease", "message", "progress", "revoked", "task", "timeout", "timeout_s",
+        "is_lent", "is_task_exposed", "keeper", "lease", "message", "progress", "revoked", "task", "timeout",
+        "timeout_s",
     )  # fmt: skip
 
     def __init__(
@@ -86,6 +88,7 @@ class Attempt:
         self.progress: Callable[[Delivered[Any], object], None] | None = None
         self.task: Any = None
         self.is_task_exposed = False
+        self.is_lent = False
         self._loop: asyncio.AbstractEventLoop | None = loop
         self.timeout_s = timeout_s
         self._delay_max_s = delay_max_s
@@ -105,10 +108,10 @@ class Attempt:
 
     @property
     def is_running(self) -> bool:
-        """Whether it has messages, other than a suspect that waits for the leader's consent to start."""
+        """Whether it has messages, other than a lent one, or a suspect that waits for the leader's consent."""
         if self.message is None:
             return bool(self.batch)
-        return self.copy is not None or not self.message._suspect
+        return not self.is_lent and (self.copy is not None or not self.message._suspect)
 
     def end(self) -> None:
         """Drop the references that may lead back to a copy. The garbage collector does not traverse messages."""

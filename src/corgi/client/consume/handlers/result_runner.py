@@ -50,8 +50,11 @@ class ResultRunner(HandlerRunner):
     def _start(self, source: Source, handler: Handlers, stop: asyncio.Event | None) -> None:
         super()._start(source, handler, stop)
         self._passes_results = self._plain_await = False
-        for attempt in self._workers:
-            attempt.progress = self._progress.report
+
+    def _add_worker(self) -> Attempt:
+        attempt = super()._add_worker()
+        attempt.progress = self._progress.report
+        return attempt
 
     async def _shut_down(self) -> None:
         try:

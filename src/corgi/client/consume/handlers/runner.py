@@ -144,6 +144,7 @@ class HandlerRunner:
         self._monitor = BlockingMonitor(options.session_s, self._clock)
         self._workers: dict[Attempt, asyncio.Task[None]] = {}
         self._idle: deque[asyncio.Future[None]] = deque()
+        self._reclaims: deque[asyncio.Future[None]] = deque()  # one for each worker too many; see ``lending``
         self._stop = asyncio.Event()
         self._ended = asyncio.Event()
         self._cancelling = False
@@ -159,7 +160,7 @@ class HandlerRunner:
             self.notify(0)
             await self._ended.wait()
             if self._fault is None and source.error is None:
-                source.drain()
+                self._drain()
                 self.notify(len(self._idle))
                 await asyncio.wait(self._workers.values(), timeout=self._grace_s())
         finally:
@@ -249,20 +250,33 @@ class HandlerRunner:
         if options.threads:
             self._threads = HandlerThreads(self._loop, count, daemon=self._supervised is not None)
         for _ in range(count):
-            attempt = Attempt(
-                self._loop,
-                options.handler_timeout_s,
-                source.delay_max_s,
-                self._failures,
-                at_most_once=self._at_most_once,
-            )
-            self._start_worker(attempt)
+            self._add_worker()
+
+    def _add_worker(self) -> Attempt:
+        timeout_s, delay_max_s = self._options.handler_timeout_s, self._source.delay_max_s
+        attempt = Attempt(self._loop, timeout_s, delay_max_s, self._failures, at_most_once=self._at_most_once)
+        self._start_worker(attempt)
         if self._supervised is not None:
-            self._supervised.attempts.extend(self._workers)
+            self._supervised.attempts.append(attempt)
+        return attempt
+
+    def _retire(self, attempt: Attempt) -> None:
+        """End a worker, and pass its slot to the attempt that has waited longest to get its own back."""
+        del self._workers[attempt]
+        if self._supervised is not None:
+            self._supervised.attempts.remove(attempt)
+        self._return_slot()
+
+    def _return_slot(self) -> None:
+        if not (reclaim := self._reclaims.popleft()).done():
+            reclaim.set_result(None)
 
     def _start_worker(self, attempt: Attempt) -> None:
         attempt.task, attempt.is_task_exposed = None, False
         attempt.task = self._workers[attempt] = self._loop.create_task(self._worker(attempt))
+
+    def _drain(self) -> None:
+        self._source.drain()
 
     def _grace_s(self) -> float:
         """Return how long the running handlers may continue. A stop of the whole process has its own limit."""
@@ -317,7 +331,9 @@ class HandlerRunner:
             if attempt.task is None:  # an eager task factory has started this inside ``create_task``
                 await asyncio.sleep(0)
             await observed(self._work(attempt), attempt, self._clock, self._monitor.threshold_s, report)
-            if attempt.is_task_exposed and not self._ended.is_set():
+            if self._reclaims:
+                self._retire(attempt)
+            elif attempt.is_task_exposed and not self._ended.is_set():
                 self._start_worker(attempt)
                 is_replaced = True
         except (asyncio.CancelledError, GeneratorExit):
@@ -330,7 +346,7 @@ class HandlerRunner:
 
     async def _work(self, attempt: Attempt) -> None:
         task, gate, take = attempt.task, self._gate, self._source.take
-        while not (attempt.is_task_exposed or self._ended.is_set()):
+        while not (attempt.is_task_exposed or self._reclaims or self._ended.is_set()):
             try:
                 if attempt.checked_at > gate.open_until:
                     await gate.wait()

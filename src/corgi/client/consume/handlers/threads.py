@@ -25,6 +25,7 @@ from corgi.client.hosts.django_connections import as_request
 logger = logging.getLogger("corgi.client")
 THREADS_MAX = 512  # handlers that run at once
 SPARE_THREADS = 256  # abandoned threads that do not reduce the concurrency
+LENT_MAX = 1_000  # attempts of one run that wait in memory, and do not reduce it either
 REST_S = 0.01  # how long a thread waits for further jobs before it returns to its pool
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -175,9 +176,10 @@ class HandlerThreads:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, concurrency: int, *, daemon: bool) -> None:
+        self.lent = 0  # the threads whose flows only wait
         self._loop = loop
         self._size = concurrency + SPARE_THREADS
-        self._pool = (DaemonPool if daemon else ThreadPoolExecutor)(self._size + 1, "corgi-handler")
+        self._pool = (DaemonPool if daemon else ThreadPoolExecutor)(self._size + LENT_MAX + 1, "corgi-handler")
         self._busy = 0
         self._freed = asyncio.Event()
         self._warned = False
@@ -189,7 +191,7 @@ class HandlerThreads:
 
     async def wait_for_thread(self) -> None:
         """Return when ``call`` can start at once, so that waiting for a thread never counts towards a timeout."""
-        while self._busy >= self._size:
+        while self._busy - self.lent >= self._size:
             if not self._warned:
                 self._warned = True
                 logger.warning("more than %d abandoned handler threads still run; new messages wait", SPARE_THREADS)

@@ -56,6 +56,7 @@ class QueueMessage(Delivered[Any], gc=True):
     committing: bool = False  # its handler has ended, and its results are being stored
     lapsed: bool = False  # it has started, and may since have been delivered to another consumer
     crashes: CrashRecord = NO_CRASHES  # of a suspect
+    forgiven: int = 0  # the failed attempts that do not count, because its flow has stored a step since
 
     @property
     def is_head(self) -> bool:

@@ -32,7 +32,7 @@ from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
-from corgi.wire.queue_bounds import REASON_MAX
+from corgi.wire.queue_bounds import REASON_MAX, ROOM_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 
 logger = logging.getLogger("corgi.client")
@@ -40,6 +40,7 @@ SETTLE_TIMEOUT_S = 30.0
 GATHERED_MIN = 50  # with this many acknowledgements at once, a request waits for more,
 GATHERED_PER_READY = 4  # until it has this many for each message that is ready,
 GATHER_S = 0.03  # or for this long
+LENT_STEP = 16  # in which waiting handlers raise the credit, since each change costs a request
 REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
 
 Watcher = Callable[[CorgiError | None], None]
@@ -101,6 +102,7 @@ class QueuePartition(HeldMessages):
         # Orders a start in another thread and the withdrawal of its message. A signal handler may interrupt its holder.
         self._starting = threading.RLock()
         self._revocations = 0
+        self._lent = 0  # the messages whose handlers only wait; the leader grants them in addition to the credit
         self._postponements = 0
         self._shell = shell
         self._events = events
@@ -275,7 +277,7 @@ class QueuePartition(HeldMessages):
 
     @property
     def held_count(self) -> int:
-        return len(self.open) + self._pending.count
+        return len(self.open) + self._pending.count - self._lent
 
     @property
     def ready_since(self) -> int | None:
@@ -294,12 +296,19 @@ class QueuePartition(HeldMessages):
         if return_unstarted:
             self._drop([*self.ready, *self.waiting_followers()])
         self.credit = credit
-        self.work.spec = self.work.spec._replace(room=credit)
+        extra = -(-self._lent // LENT_STEP) * LENT_STEP
+        self.work.spec = self.work.spec._replace(room=credit and min(credit + extra, ROOM_MAX))
         self._reattaching = not self.work.ended
         if self.work.node != NO_NODE:
             self._shell.core.queue_workers.renew(self.work)
         elif not self.work.attach_due:  # a request with the old values is in flight
             self._renew_when_attached = True
+
+    def count_lent(self, change: int) -> None:
+        """Note that handlers have begun or ceased to wait, so that they use up no credit."""
+        self._lent += change
+        if self.credit and self.work.spec.room < min(self.credit + self._lent, ROOM_MAX):
+            self.set_credit(self.credit)
 
     # Queues
 

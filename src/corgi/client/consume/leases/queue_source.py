@@ -336,7 +336,7 @@ class QueueSource:
             partition.ready.extend(messages)
             messages = []
         for message in messages:
-            if message.attempt > 1 and not self._failures.policy_of(message.topic).allows(message.attempt):
+            if message.attempt > 1 and self._is_exhausted(message):
                 if not self._deliver_exhausted:
                     message.state = REPORTED  # it stays here until its dead letter is stored
                     self._failures.fail(self, message, Rejected(NO_ATTEMPTS_LEFT))
@@ -347,6 +347,10 @@ class QueueSource:
         if partition not in self._in_rotation:
             self._in_rotation.add(partition)
             self._rotation.append(partition)
+
+    def _is_exhausted(self, message: QueueMessage) -> bool:
+        policy = self._failures.policy_of(message.topic)
+        return not (policy.restarts or policy.allows(message.attempt))
 
     def delivered(self, partition: QueuePartition, count: int, size: int) -> None:
         if self._prefetch is not None:
@@ -392,7 +396,8 @@ class QueueSource:
     def _attach(
         self, route: TopicRoute, number: int, credit: int, queue: bytes | None = None, start: int = -1
     ) -> QueuePartition:
-        attempts_max = 0 if self._deliver_exhausted else self._failures.policy_of(route.name).attempts
+        policy = self._failures.policy_of(route.name)
+        attempts_max = 0 if self._deliver_exhausted or policy.restarts else policy.attempts
         spec = WorkerSpec(
             route.topic, number, int(route.groups[number]), self._group, self._worker, credit, queue, self._session_ms,
             Offset(start), sleeps=True, attempts_max=attempts_max,

@@ -12,12 +12,12 @@ from corgi.base.dead_letters import size_of
 from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind, Parent
 from corgi.base.job_headers import check_job_options
-from corgi.base.job_results import supplement_in
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
+from corgi.client.flows.replay.arguments import encode_fields, sorted_arguments, stored_positions
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.following import following
 from corgi.client.flows.replay.journal_updates import JournalUpdates
@@ -40,6 +40,7 @@ class Call(NamedTuple):
 
     Attributes:
         create: Creates the function's topic.
+        is_list: Whether the arguments, and not the call's name alone, identify the children.
     """
 
     topic: str
@@ -47,19 +48,17 @@ class Call(NamedTuple):
     priority: int | None
     decode: Callable[[bytes], Any]
     create: Callable[[Corgi], Awaitable[object]]
+    is_list: bool = False
 
-    def sorted_arguments(self) -> tuple[list[int], str]:
-        """Return the positions of the jobs by key and value, and a digest that does not depend on their order."""
-        arguments = [(job.key or b"", job.value or b"") for job in self.jobs]
-        positions = sorted(range(len(arguments)), key=lambda at: (arguments[at], supplement_in(self.jobs[at].headers)))
-        return positions, flows.derived_token(*[arguments[position] for position in positions]).decode()
-
-    def stored_positions(self, first: Entry) -> list[int]:
-        """Return each job's position in the first CALL, which may have had the same arguments in another order."""
-        positions, digest = self.sorted_arguments()
-        if digest != first.state:
-            return list(range(len(positions)))
-        return [stored for _, (stored, _) in sorted(zip(positions, flows.places_of(first), strict=True))]
+    def positions_in(self, first: Entry) -> list[int]:
+        """Return each job's position in the first CALL. Raises StepError if its results belong to other arguments."""
+        if not (self.is_list and first.state):
+            return list(range(len(self.jobs)))
+        if (positions := stored_positions(self.jobs, first)) is None:
+            text = f"the arguments of the call {first.name!r} differ from those that its results belong to"
+            hint = "compute them in a step; after a deploy, restore their fields, and retry the dead letter"
+            raise StepError("invalid-step", text, hint=hint)
+        return positions
 
 
 def first_token(job: Delivered[bytes], token: bytes) -> bytes:
@@ -100,13 +99,13 @@ class Children:
     def reorder(self, first: Entry | None) -> None:
         """Give the arguments the positions that they have in the first CALL, if that is stored."""
         if first is not None:
-            jobs = dict(zip(self._call.stored_positions(first), self._call.jobs, strict=True))
+            jobs = dict(zip(self._call.positions_in(first), self._call.jobs, strict=True))
             self._call = self._call._replace(jobs=[jobs[position] for position in sorted(jobs)])
 
     def entry(self, route: TopicRoute, generation: int, repeated: Sequence[int] | None) -> Entry:
         """Return the CALL for the repeated positions, or for all. Raises CorgiError if a child could never run."""
         call = self._call
-        positions, digest = call.sorted_arguments() if repeated is None else (repeated, "")
+        positions, digest = sorted_arguments(call.jobs) if repeated is None else (repeated, "")
         check_job_options(call.topic, route.settings, call.priority, expires=False)
         first = int(self._parent.token, 16)
         places = []
@@ -123,10 +122,17 @@ class Children:
             keyless = (first + position if job.partition < 0 else job.partition) % route.partitions
             places.append((position, keyless if job.key is None else route.keyed[job.key]))
         value = flows.encode_places(places)
-        return Entry(EntryKind.CALL, self._name, value, len(call.jobs), call.topic, generation, digest)
+        fields = encode_fields(call.jobs) if call.is_list and repeated is None else b""
+        return Entry(EntryKind.CALL, self._name, value, len(call.jobs), call.topic, generation, digest, 0, fields)
 
     async def submit(
-        self, route: TopicRoute, children: Sequence[Child], marks: dict[tuple[int, int], int], *, stores: bool
+        self,
+        route: TopicRoute,
+        children: Sequence[Child],
+        marks: dict[tuple[int, int], int],
+        *,
+        stores: bool,
+        handles: bool = False,
     ) -> dict[bytes, int | None] | None:
         """Return what ``SubmitChildrenReply`` says of each token, or None if the journal or the route is outdated."""
         offsets: dict[bytes, int | None] = {}
@@ -134,7 +140,7 @@ class Children:
             children = [child for child in children if child[1] < route.partitions]
         for partition, tokens, batch in self._batches(route, children, stores=stores):
             place = route.topic, partition
-            request = SubmitChildren(*place, self._parent, len(batch), marks.get(place, 0), stores)
+            request = SubmitChildren(*place, self._parent, len(batch), marks.get(place, 0), stores, handles)
             try:
                 reply = await self._ask(request, int(route.groups[partition]), batch)
             except CorgiError as error:

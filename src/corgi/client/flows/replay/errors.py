@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from corgi.base.errors import CorgiError
 from corgi.client.consume.retry_policy import Rejected
 
@@ -20,6 +23,17 @@ class StepError(CorgiError, FinalError):
     @classmethod
     def of(cls, error: CorgiError) -> StepError:
         return cls(error.code, error.message, hint=error.hint)
+
+
+@contextmanager
+def as_final() -> Iterator[None]:
+    """Raise the block's CorgiError as a StepError."""
+    try:
+        yield
+    except StepError:
+        raise
+    except CorgiError as error:
+        raise StepError.of(error) from error.__cause__
 
 
 class Interrupted(BaseException):

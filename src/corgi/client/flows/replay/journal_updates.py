@@ -8,25 +8,31 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+from contextlib import suppress
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
+from corgi.base import job_results
 from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.flows import Entry
+from corgi.base.flows import ENTRIES_MAX, FORMAT, Entry, derived_token
 from corgi.base.ids import Offset
 from corgi.base.limits import KIB, MIB
+from corgi.base.origin_headers import SCHEDULED_AT
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.flows.journal import Journal
-from corgi.client.results.watch import RETRY_S, is_outage
+from corgi.client.results.watch import RETRY_S, is_outage, outlast_outage
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.flow_messages import (
     ENTRIES_PER_REQUEST,
     FLOWS_MAX,
+    WAIT_MS_MAX,
     FlowState,
     FlowUpdate,
+    ReadFlow,
+    ReadFlowReply,
     UpdateFlows,
     UpdateFlowsReply,
 )
@@ -34,18 +40,27 @@ from corgi.wire.flow_messages import (
 REQUEST_BYTES = 768 * KIB
 ENTRY_BYTES = 256  # besides its value, its name and its text; also its share of a kept journal's memory
 KEPT_BYTES = 32 * MIB
+POSTPONED_S = 1.0  # after which the leader has stored a postponement
 Place = tuple[str, int]  # a topic and a partition
 
 
 class _Update(NamedTuple):
     journal: Journal
-    offset: int
+    job: Delivered[bytes]
     entries: Sequence[Entry]
     awaits: int
     done: asyncio.Future[None]
 
 
 Portion = dict[Journal, list[_Update]]
+
+
+def token_of_flow(job: Delivered[bytes]) -> bytes:
+    """A scheduled or published job has no token. It gets one that the copy of its dead letter has too."""
+    if (token := getattr(job.headers, "token", None)) is not None:
+        return cast("bytes", token)
+    first = job_results.offset_in(job.header(job_results.FIRST_OFFSET), job.offset)
+    return derived_token(job.topic, job.partition, first, job.key, job.value, job.header(SCHEDULED_AT))
 
 
 class JournalUpdates:
@@ -95,8 +110,37 @@ class JournalUpdates:
             self._queues[place] = deque()
             self._senders.add(sender := self.shell.loop.create_task(self._send_all(place)))
             sender.add_done_callback(self._senders.discard)
-        self._queues[place].append(_Update(journal, job.offset, entries, awaits, self.shell.loop.create_future()))
+        self._queues[place].append(_Update(journal, job, entries, awaits, self.shell.loop.create_future()))
         return self._queues[place][-1].done
+
+    async def head_of(self, job: Delivered[bytes]) -> FlowState | None:
+        """Return a job's state without its entries, or None if it has no journal. This creates nothing."""
+        return await self._read(job, 2 * ENTRIES_MAX, 0, is_idle=False)
+
+    async def await_entry(self, job: Delivered[bytes], known: int, *, is_idle: bool) -> int:
+        """Return the number of a journal's entries, once it exceeds this one or some time has passed."""
+        state = await self._read(job, known, WAIT_MS_MAX, is_idle=is_idle)
+        return 0 if state is None else state.count
+
+    def wake_soon(self, job: Delivered[bytes]) -> None:
+        """End the postponement that an attempt has just asked for. The leader wakes a postponed job that updates."""
+
+        async def wake() -> None:
+            await asyncio.sleep(POSTPONED_S)
+            with suppress(CorgiError):
+                await self.update(job, Journal(token_of_flow(job)), ())
+
+        self._senders.add(sender := self.shell.loop.create_task(wake()))
+        sender.add_done_callback(self._senders.discard)
+
+    async def _read(self, job: Delivered[bytes], first: int, wait_ms: int, *, is_idle: bool) -> FlowState | None:
+        async def ask() -> ReadFlowReply:
+            route = await route_of(self.shell, job.topic)
+            request = ReadFlow(route.topic, job.partition, token_of_flow(job), first, wait_ms, is_idle)
+            group = int(route.groups[job.partition])
+            return await ask_for(self.shell, request, ReadFlowReply, group=group, timeout_s=wait_ms / 500)
+
+        return (await outlast_outage(self.shell, ask)).flow
 
     def close(self) -> None:
         for sender in self._senders:
@@ -163,14 +207,16 @@ def _take_portion(queue: deque[_Update]) -> Portion:
 def _request_of(journal: Journal, updates: Sequence[_Update]) -> FlowUpdate:
     entries = tuple([entry for update in updates for entry in update.entries])
     last = updates[-1]
-    return FlowUpdate(journal.token, Offset(last.offset), journal.count, journal.born_ms, entries, last.awaits)
+    offset, awaits = Offset(last.job.offset), min([one.awaits for one in updates if one.awaits], default=0)
+    known = journal.count, journal.born_ms
+    return FlowUpdate(journal.token, offset, *known, entries, awaits, last.job.attempt, FORMAT)
 
 
 def _read(journal: Journal, state: FlowState, sent: Sequence[Entry]) -> bool:
     """Add a reply's entries to their journal, and return whether that is complete."""
     if state.first != journal.count or state.born_ms != journal.born_ms:
         journal.restart(state.born_ms)
-    journal.run = state.run
+    journal.run, journal.forgiven, journal.format = state.run, state.forgiven, state.format
     entries = list(state.entries)
     is_complete = state.first + len(entries) >= state.count
     if is_complete and sent:

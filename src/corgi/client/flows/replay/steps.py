@@ -3,105 +3,143 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor, Future
-from functools import partial
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
+from typing import Any, TypeVar, cast
 
-from corgi.client.consume.delivered import Delivered
-from corgi.client.consume.retry_policy import Rejected, Waiting, error_text
+from corgi.client.consume.handlers.attempt import Attempt
+from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.consume.leases.held_messages import QueueMessage
+from corgi.client.consume.retry_policy import Rejected, RetryPolicy, Waiting, error_text
+from corgi.client.flows.replay.branches import Branches, Watched, watch_tasks
 from corgi.client.flows.replay.errors import FinalError, Interrupted, StepError, leaves
 from corgi.client.flows.replay.flow import Flow, Skips
 from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.step_work import Hooks
+from corgi.client.flows.replay.threads import Threads
 
 T = TypeVar("T")
 
 
-class Steps:
-    """The flow of one attempt, which begins with its first step. ``task`` runs the function, unless a thread does."""
+@dataclass(slots=True)
+class Worker:
+    """What the flows of one run share. ``hooks`` are those around each step."""
 
-    def __init__(
-        self,
-        updates: JournalUpdates,
-        skips: Skips,
-        step_threads: Executor,
-        job: Delivered[bytes],
-        task: asyncio.Task[None] | None,
-    ) -> None:
-        self.loop = updates.shell.loop
-        self._step_threads = step_threads
+    updates: JournalUpdates
+    skips: Skips
+    step_threads: Executor
+    hooks: Hooks
+    runner: LendingRunner = field(init=False)
+
+
+class Steps:
+    """The flow of one attempt, which begins with its first step."""
+
+    def __init__(self, worker: Worker, attempt: Attempt, policy: RetryPolicy, *, in_thread: bool) -> None:
+        self.loop = worker.updates.shell.loop
+        self.hooks = worker.hooks
+        self.branches = Branches()
+        self.threads = Threads(self.loop, self.branches, self._met_foreign_thread)
+        self._worker = worker
+        self._attempt = attempt
+        self._message = cast("QueueMessage", attempt.message)
+        self._policy = policy
+        self._in_thread = in_thread
         self._in_threads: set[Future[Any]] = set()
-        self.thread: threading.Thread | None = None
-        interrupt = None if task is None else task.cancel
-        self._new_flow: Callable[[], Flow] | None = partial(Flow, updates, job, skips, interrupt)
-        self._task = task
         self._flow: Flow | None = None
+        self._has_ended = False
+        if in_thread:
+            self.branches.begin(self.branches.root)
 
     def flow(self) -> Flow:
-        if self._new_flow is None:
+        if self._has_ended:
             raise asyncio.CancelledError
-        self._flow = self._flow or self._new_flow()
+        if self._flow is None:
+            worker = self._worker
+            task = None if self._in_thread else self._attempt.task
+            self._flow = Flow(worker.updates, worker.runner, self._attempt, worker.skips, self.branches, task)
         return self._flow
 
+    def as_root(self, function: Awaitable[T]) -> Awaitable[T]:
+        """Return the call of a coroutine function as the first branch."""
+        watch_tasks(self.loop)
+        coroutine = function if isinstance(function, Coroutine) else _awaited(function)
+        return Watched(self.branches.root, coroutine)
+
     def run_in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
-        self._in_threads.add(call := self._step_threads.submit(work))
+        self._in_threads.add(call := self._worker.step_threads.submit(work))
         call.add_done_callback(self._in_threads.discard)
         return asyncio.wrap_future(call)
 
     async def wait_for_threads(self) -> None:
         """Keep a cancelled job's key until its plain steps have returned, unless a timeout or a stop comes too."""
-        if self._task is not None and self._task.cancelling() <= 1:
+        if not (self._in_thread or self._worker.runner.is_abandoned(self._attempt)):
             await asyncio.gather(*map(asyncio.wrap_future, self._in_threads.copy()), return_exceptions=True)
-
-    def note_branch_thread(self) -> None:
-        if self._new_flow is not None:
-            self.flow().has_threads = True
 
     @property
     def is_waiting(self) -> bool:
-        return self._flow is not None and self._flow.postponement_s is not None
+        return self._flow is not None and isinstance(self._flow.interruption, Waiting)
 
     async def around(self, function: Awaitable[object]) -> object:
-        """Return the function's value. Raise Waiting if it has waited, even if it has caught its interruption."""
-        returned = None
+        """Return the function's value. Raise the flow's interruption, even if the function has caught that."""
+        try:
+            returned = await self._outcome(function)
+        finally:
+            self._has_ended = True
+            if (flow := self._flow) is not None:
+                self._note_forgiven(flow)
+                flow.end(is_postponed=self.is_waiting)
+        if flow is None or flow.interruption is None:
+            return returned
+        if self._worker.runner.is_interrupted(self._attempt):
+            raise asyncio.CancelledError
+        raise flow.interruption
+
+    async def _outcome(self, function: Awaitable[object]) -> object:
         try:
             returned = await function
+            if self._flow is not None and self._flow.interruption is None:
+                await self._flow.returned()
         except BaseException as error:
-            if self.is_waiting and (_is_interruption(error) or self._follows_interrupted_future(error)):
-                if self._task is None and isinstance(error, asyncio.CancelledError):
-                    raise
-            elif isinstance(error, Exception) and await self._is_final(error) and not isinstance(error, Rejected):
+            flow = self._flow
+            if flow is not None and flow.interruption is not None and _follows_interruption(flow, error):
+                return None
+            if isinstance(error, Exception) and await self._is_final(error) and not isinstance(error, Rejected):
                 raise FinalError(error_text(leaves(error)[0])) from error
-            else:
-                raise
-        finally:
-            self._new_flow = None
-            if self._flow is not None:
-                self._flow.end()
-            is_cancelled = self.is_waiting and self._task is not None and self._task.uncancel()
-        if is_cancelled:
-            raise asyncio.CancelledError
-        if self._flow is not None and self._flow.postponement_s is not None:
-            raise Waiting(self._flow.postponement_s)
+            raise
         return returned
 
-    def _follows_interrupted_future(self, error: BaseException) -> bool:
-        """Return whether a waiting function may have taken an interrupted thread for a failed one.
-
-        ``Future.exception`` returns the interruption like any error. A real error is raised again after the wait.
-        """
-        flow = self._flow
-        if self._task is not None or flow is None or not flow.has_threads or not isinstance(error, Exception):
-            return False
-        is_from_cleanup = error.__context__ is not None and _is_interruption(error.__context__)
-        return not (is_from_cleanup or flow.operations_behind(error))
-
     async def _is_final(self, error: Exception) -> bool:
-        if self._flow is not None:
-            return await self._flow.failed(error)
-        return all(isinstance(one, StepError) for one in leaves(error))  # the first step was refused
+        if (flow := self._flow) is None:
+            return all(isinstance(one, StepError) for one in leaves(error))  # the first step was refused
+
+        def is_last() -> bool:
+            self._note_forgiven(flow)
+            return not self._policy.allows(self._message.attempt - self._message.forgiven + 1)
+
+        return await flow.failed(error, is_last=is_last)
+
+    def _note_forgiven(self, flow: Flow) -> None:
+        if flow.is_loaded:
+            self._message.forgiven = min(flow.journal.forgiven, self._message.attempt - 1)
+
+    def _met_foreign_thread(self) -> None:
+        """Undo a suspension that has overlooked a thread. The next attempt in this worker stays."""
+        flow = self._flow
+        if flow is None or not self.is_waiting or flow.hides_errors:
+            return
+        flow.journal.has_threads = flow.hides_errors = True
+        flow.interruption = Waiting(0)
+        if self._has_ended:
+            flow.updates.wake_soon(flow.job)
 
 
-def _is_interruption(error: BaseException) -> bool:
+def _follows_interruption(flow: Flow, error: BaseException) -> bool:
+    if flow.hides_errors and isinstance(error, Exception):
+        return True
     return all(isinstance(one, asyncio.CancelledError | Interrupted) for one in leaves(error))
+
+
+async def _awaited(awaitable: Awaitable[T]) -> T:
+    return await awaitable

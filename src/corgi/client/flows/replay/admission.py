@@ -1,0 +1,31 @@
+"""What a job's journal can say against an attempt, before its function starts."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from corgi.base.job_results import FIRST_OFFSET
+from corgi.base.settlements import NO_ATTEMPTS_LEFT
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.handlers.attempt import Attempt
+from corgi.client.consume.leases.held_messages import QueueMessage
+from corgi.client.consume.retry_policy import Rejected, RetryPolicy
+from corgi.client.flows.replay.journal_updates import JournalUpdates
+
+HANDLED = "its caller has already handled its failure, so it must not run again; drop this dead letter"
+
+
+def needs_admission(job: Delivered[bytes], policy: RetryPolicy) -> bool:
+    """Return whether a job may be a flow's last attempt, or a child's retried dead letter."""
+    is_last = policy.restarts and job.attempt > 1 and not policy.allows(job.attempt + 1)
+    return is_last or job.header(FIRST_OFFSET) is not None
+
+
+async def admit(updates: JournalUpdates, attempt: Attempt, job: Delivered[bytes], policy: RetryPolicy) -> None:
+    """Raise Rejected unless the job may run."""
+    message, state = cast("QueueMessage", attempt.message), await updates.head_of(job)
+    if state is not None and state.is_handled:
+        raise Rejected(HANDLED)
+    message.forgiven = 0 if state is None else min(state.forgiven, job.attempt - 1)
+    if not policy.allows(job.attempt - message.forgiven):
+        raise Rejected(NO_ATTEMPTS_LEFT)

@@ -1,0 +1,161 @@
+"""What becomes of an attempt whose operations all wait.
+
+It is *suspended* on proof that none of its branches can continue by itself: it tells the leader what it waits for, and
+if that brings no news, its function is interrupted and its job postponed. Otherwise it *stays*: it lends out its slot,
+and asks the leader for news.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from math import ceil, inf
+from typing import Any, Protocol
+
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.handlers.attempt import Attempt
+from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.consume.retry_policy import Waiting
+from corgi.client.flows.journal import Journal
+from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.turns import Turns
+from corgi.wire.queue_bounds import DELAY_MS_MAX
+
+RECHECK_S = 86_400.0  # after which a caller checks that its children still exist; no notice reports a deleted topic
+FOLLOW_PAUSE_S = 0.05
+UNANSWERED_PAUSE_S = 1.0  # between two requests that have brought no news
+LEND_AFTER_S = 0.05  # a branch between two steps need not compete for its slot
+
+
+class IdleFlow(Protocol):
+    turns: Turns
+    journal: Journal
+    job: Delivered[bytes]
+
+    @property
+    def must_stay(self) -> bool: ...
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+    async def store_decisions(self) -> None: ...
+
+    async def update(self, *, awaits: int = 0) -> None: ...
+
+    def interrupt(self, reason: Exception, *, hides_errors: bool = False) -> None: ...
+
+
+class Idleness:
+    """Implements ``turns.Idleness`` and ``lending.Lender``."""
+
+    def __init__(self, flow: IdleFlow, updates: JournalUpdates, runner: LendingRunner, attempt: Attempt) -> None:
+        self._flow = flow
+        self._updates = updates
+        self._loop = updates.shell.loop
+        self._runner = runner
+        self._attempt = attempt
+        self._idle_at = -1  # the ``changes`` of the turns at that time
+        self._is_proven = False
+        self._suspending: asyncio.Task[None] | None = None
+        self._following: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._lending: asyncio.TimerHandle | None = None
+        self._reclaimed: asyncio.Future[None] | None = None
+        self._is_evicted = False
+
+    def idle(self, *, is_proven: bool) -> None:
+        self._idle_at = self._flow.turns.changes
+        self._is_proven = is_proven and not self._flow.must_stay
+        if self._is_proven:
+            self._suspending = self._suspending or self._flow.spawn(self._suspend())
+        elif self._lending is None and self._reclaimed is None and not self._attempt.is_lent:
+            self._lending = self._loop.call_later(LEND_AFTER_S, self._lend)
+
+    def has_slot(self) -> bool:
+        if self._lending is not None:
+            self._lending.cancel()
+            self._lending = None
+        if self._attempt.is_lent:
+            self._reclaimed = self._runner.reclaim(self._attempt)
+            self._reclaimed.add_done_callback(self._continue)
+        return self._reclaimed is None
+
+    def follow_journal(self) -> None:
+        """Read the entries of others while the function waits for one, and is not suspended."""
+        if self._following is None:  # most attempts are suspended before this begins
+            self._following = self._loop.call_later(FOLLOW_PAUSE_S, self._restart_following)
+
+    async def is_idle(self) -> bool:
+        known = self._flow.journal.count
+        await asyncio.wait([self._flow.spawn(self._flow.update())])
+        return self._attempt.is_lent and self._flow.journal.count == known
+
+    def close(self) -> None:
+        if self._following is not None:
+            self._following.cancel()
+        if self._reclaimed is not None or not self.has_slot():
+            self._reclaimed.remove_done_callback(self._continue)  # type: ignore[union-attr]
+
+    def _continue(self, _: object) -> None:
+        self._reclaimed = None
+        self._runner.restart_timeout(self._attempt)
+        self._flow.turns.changed()
+
+    def _lend(self) -> None:
+        self._lending = None
+        if not (self._flow.turns.is_closed or self._flow.turns.active):
+            self._runner.lend(self._attempt, self)
+            self._restart_following()
+
+    def _restart_following(self) -> None:
+        if self._following is not None:
+            self._following.cancel()
+        self._following = self._flow.spawn(self._follow())
+
+    async def _follow(self) -> None:
+        flow = self._flow
+        if self._attempt.is_lent:
+            await flow.store_decisions()
+        while flow.turns.waits:
+            began, known = self._loop.time(), flow.journal.count
+            count = await self._updates.await_entry(flow.job, known, is_idle=self._attempt.is_lent)
+            if count > flow.journal.count:
+                await flow.update()
+            await asyncio.sleep(FOLLOW_PAUSE_S if count > known else began + UNANSWERED_PAUSE_S - self._loop.time())
+        self._following = None
+
+    async def _suspend(self) -> None:
+        turns = self._flow.turns
+        try:
+            while self._is_proven and turns.changes == self._idle_at:
+                proven_at, known = self._idle_at, self._flow.journal.count
+                await self._flow.store_decisions()
+                await self._flow.update(awaits=self._awaited())
+                if turns.changes == proven_at and self._flow.journal.count == known:
+                    self._flow.interrupt(Waiting(self._postponement_s()))
+                    return
+        finally:
+            self._suspending = None
+
+    def evict(self, limit_s: float) -> None:
+        """End a staying attempt. Its function may take that for an error, which then does not count."""
+
+        async def evict() -> None:
+            await self._flow.store_decisions()
+            known = self._flow.journal.count
+            await self._flow.update(awaits=1)
+            delay_s = min(limit_s, self._postponement_s()) if self._flow.journal.count == known else 0
+            self._flow.interrupt(Waiting(delay_s), hides_errors=True)
+
+        if not self._is_evicted:
+            self._is_evicted = True
+            _ = self._flow.spawn(evict())
+
+    def _awaited(self) -> int:
+        missing = [wait.missing() for wait in self._flow.turns.waits.values() if wait.missing is not None]
+        return max(min(missing), 1) if missing else 0
+
+    def _postponement_s(self) -> float:
+        waits = self._flow.turns.waits.values()
+        left_ms = min(min([wait.due_ms for wait in waits], default=0) - self._updates.now_ms(), DELAY_MS_MAX)
+        has_children = any(wait.has_children for wait in waits)
+        recheck_s = RECHECK_S * (1 - self._updates.shell.chance() / 4) if has_children else inf
+        return min(ceil(max(left_ms, 0)) / 1000, recheck_s)

@@ -1,0 +1,69 @@
+"""Running the work of a step: in its thread, inside its hooks, and with its writes committed."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from corgi.client.consume.handlers.threads import future_safe
+from corgi.client.flows.replay.transactions import django_committed, sqlalchemy_committed
+
+InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+in_step: ContextVar[str] = ContextVar("corgi_step", default="")
+
+
+@dataclass(slots=True)
+class Hooks:
+    """Context managers that take a ``Context``. Those on the event loop enclose those in the code's own thread."""
+
+    on_loop: list[Callable[[Any], AbstractAsyncContextManager[object]]] = field(default_factory=list)
+    in_place: list[Callable[[Any], AbstractContextManager[object]]] = field(default_factory=list)
+
+    async def around(self, context: object, start: Callable[[], Awaitable[Any]], *, in_place: bool) -> Any:
+        """Await something inside the hooks on the event loop, and with ``in_place`` also inside the others."""
+        returned = None
+        async with AsyncExitStack() as stack:
+            for hook in self.on_loop:
+                await stack.enter_async_context(hook(context))
+            for plain in self.in_place if in_place else ():
+                stack.enter_context(plain(context))
+            returned = await start()
+        return returned  # noqa: RET504 - a hook may suppress an exception
+
+    def around_plain(self, context: object, call: Callable[[], Any]) -> Any:
+        """Make a call inside the hooks of its thread."""
+        returned = None
+        with ExitStack() as stack:
+            for hook in self.in_place:
+                stack.enter_context(hook(context))
+            returned = call()
+        return returned  # noqa: RET504 - a hook may suppress an exception
+
+
+async def run_work(name: str, work: partial[Any], hooks: Hooks, context: object, in_thread: InThread) -> Any:
+    """Return the value of a coroutine function, or of a plain function that ``in_thread`` calls."""
+
+    def call_plain() -> Any:
+        with django_committed(name):
+            return hooks.around_plain(context, work)
+
+    async def await_plain() -> Any:
+        returned = await in_thread(partial(copy_context().run, future_safe(call_plain)))
+        if not inspect.isawaitable(returned):
+            return returned
+        return await Hooks(in_place=hooks.in_place).around(context, lambda: returned, in_place=True)
+
+    is_coroutine = inspect.iscoroutinefunction(work)
+    start = work if is_coroutine else await_plain
+    marked = in_step.set(name)
+    try:
+        with sqlalchemy_committed(name):
+            has_hooks = hooks.on_loop or hooks.in_place
+            return await (hooks.around(context, start, in_place=is_coroutine) if has_hooks else start())
+    finally:
+        in_step.reset(marked)

@@ -1,0 +1,146 @@
+"""The threads of a flow: how they hand their operations to the worker's event loop, and the branches that they are."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NamedTuple, TypeVar, cast
+
+from corgi.client.consume.handlers.supervision import handler_pool
+from corgi.client.consume.handlers.threads import future_safe
+from corgi.client.flows.replay.branches import Branch, Branches, thread_branch
+from corgi.client.flows.replay.errors import Interrupted, StepError
+from corgi.client.flows.replay.shapes import Work, work_of_thread
+
+T = TypeVar("T")
+_running: set[asyncio.Task[Any]] = set()  # an event loop refers to its tasks only weakly
+
+
+class Outcome(NamedTuple):
+    """It carries an exception between threads as it is. Futures replace some, such as ``TimeoutError``."""
+
+    value: Any = None
+    error: BaseException | None = None
+
+    @classmethod
+    def of(cls, call: Callable[[], object]) -> Outcome:
+        try:
+            return cls(call())
+        except BaseException as error:  # noqa: BLE001 - raised by ``unwrapped``
+            return cls(error=error)
+
+    def unwrapped(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+class Caller:
+    """A thread that waits for its operation, and meanwhile runs the work that this gives it.
+
+    Each message is a future that names the next one, because gevent's queues cannot cross threads.
+    """
+
+    def __init__(self) -> None:
+        self._to_send: Future[Any] = Future()
+        self._to_receive = self._to_send
+
+    async def run(self, call: Callable[[], Any]) -> Any:
+        outcome: Future[Outcome] = Future()
+        message, self._to_send = self._to_send, Future()
+        message.set_result((call, outcome, self._to_send))
+        return (await asyncio.wrap_future(outcome)).unwrapped()
+
+    def finish(self, outcome: Outcome) -> None:
+        self._to_send.set_result(outcome)
+
+    def serve(self) -> Any:
+        while not isinstance(message := self._to_receive.result(), Outcome):
+            call, outcome, self._to_receive = message
+            if outcome.set_running_or_notify_cancel():
+                outcome.set_result(Outcome.of(call))
+        return message.unwrapped()
+
+
+class Threads:
+    """Those of one attempt. ``met_foreign`` is called on the event loop for each operation of an unknown thread."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, branches: Branches, met_foreign: Callable[[], None]) -> None:
+        self._loop = loop
+        self._branches = branches
+        self._met_foreign = met_foreign
+        self._known: dict[threading.Thread, Branch] = {}
+
+    def adopt(self, branch: Branch) -> None:
+        """Make the calling thread this branch."""
+        self._known[threading.current_thread()] = branch
+
+    def perform(self, operation: Coroutine[Any, Any, T], caller: Caller) -> T:
+        """Run an operation on the event loop, for the calling thread."""
+        if asyncio._get_running_loop() is self._loop:
+            operation.close()
+            raise StepError("invalid-step", "job.sync would block the worker", hint="in a coroutine, await the step")
+        known = self._known.get(threading.current_thread())
+        foreign = work_of_thread() if known is None else None
+
+        async def run() -> Outcome:
+            branch = known or self._branches.foreign(*cast("Work", foreign))
+            branch.is_thread = True
+            thread_branch.set(branch)
+            try:
+                return Outcome(await operation)
+            except asyncio.CancelledError:
+                return Outcome(error=Interrupted())
+            except BaseException as error:  # noqa: BLE001 - the thread raises it
+                return Outcome(error=error)
+
+        def ended(task: asyncio.Task[Outcome]) -> None:
+            _running.discard(task)
+            operation.close()  # it may not have started
+            caller.finish(Outcome(error=Interrupted()) if task.cancelled() else task.result())
+
+        def start() -> None:
+            if foreign is not None:
+                self._met_foreign()
+            _running.add(task := self._loop.create_task(run()))
+            task.add_done_callback(ended)
+
+        try:
+            self._loop.call_soon_threadsafe(start)
+        except RuntimeError:  # the worker has stopped
+            operation.close()
+            raise Interrupted from None
+        value: T = caller.serve()
+        return value
+
+    async def gather(self, works: Sequence[Callable[[], T]]) -> list[T]:
+        """Run each function as a branch in a thread of its own. Raise the first error, as ``asyncio.gather`` does."""
+        branches, parent = self._branches, self._branches.current()
+        pool = handler_pool(max(len(works), 1), "corgi-branch")
+        values: list[Any] = [None] * len(works)
+        ended: asyncio.Future[Outcome] = self._loop.create_future()
+        left = set(range(len(works)))
+
+        def run(branch: Branch, work: Callable[[], T]) -> Outcome:
+            self.adopt(branch)
+            return Outcome.of(future_safe(work))
+
+        def end(position: int, branch: Branch, future: asyncio.Future[Outcome]) -> None:
+            values[position], error = future.result()
+            left.remove(position)
+            if (error is not None or not left) and not ended.done():
+                parent.is_parked = False
+                ended.set_result(Outcome(values, error))
+            branches.end(branch, has_returned=error is None)
+
+        for position, work in enumerate(works):
+            branch = branches.begin(Branch(branches, parent))
+            future = asyncio.wrap_future(pool.submit(copy_context().run, run, branch, work))
+            future.add_done_callback(partial(end, position, branch))
+        pool.shutdown(wait=False)
+        parent.is_parked = bool(works)
+        return (await ended).unwrapped() if works else []

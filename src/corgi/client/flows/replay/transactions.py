@@ -1,0 +1,116 @@
+"""Refusing a step whose writes are still in an open transaction of Django or SQLAlchemy.
+
+A wait or a later failure would roll them back, and no replay would repeat a step that is stored.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from functools import cache
+from importlib import import_module
+from typing import Any
+from weakref import WeakSet
+
+from corgi.client.flows.replay.errors import StepError
+
+_WRITE = re.compile(
+    r"(\s|/\*.*?\*/|--[^\n]*\n)*(alter|call|copy|create|delete|drop|insert|merge|replace|truncate|update"
+    r"|with\b.*\b(insert\s+into|delete\s+from|update\s+\S+\s+set))\b",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class Writes:
+    """What one step, or the code of an attempt outside its steps, has begun in SQLAlchemy."""
+
+    def __init__(self) -> None:
+        self.sessions: WeakSet[Any] = WeakSet()
+        self.transactions: set[Any] = set()
+
+
+_writes: ContextVar[Writes | None] = ContextVar("corgi_writes", default=None)
+
+
+def watch_attempt() -> None:
+    """Note the sessions that begin in this context, such as a hook's."""
+    if "sqlalchemy" in sys.modules:
+        _listen()
+        _writes.set(Writes())
+
+
+@contextmanager
+def sqlalchemy_committed(name: str) -> Iterator[None]:
+    """Raise StepError if the block leaves statements uncommitted, or changes in a session."""
+    if "sqlalchemy" not in sys.modules:
+        yield
+        return
+    _listen()
+    outer, own = _writes.get() or Writes(), Writes()
+    before = _changed_objects(outer)
+    marked = _writes.set(own)
+    try:
+        yield
+    finally:
+        _writes.reset(marked)
+    is_open = any(one.is_active for one in own.transactions)
+    if is_open or _changed_objects(own) or _changed_objects(outer) - before:
+        raise _refusal(name, "SQLAlchemy")
+    outer.sessions.update([session for session in own.sessions if session.in_transaction()])
+
+
+@contextmanager
+def django_committed(name: str) -> Iterator[None]:
+    """Raise StepError if the block writes in a transaction that this thread has begun before."""
+    databases = sys.modules.get("django.db")
+    if databases is None or not import_module("django.conf").settings.configured:
+        yield
+        return
+    written: set[Any] = set()
+
+    def note(execute: Callable[..., Any], sql: object, parameters: object, many: bool, context: dict[str, Any]) -> Any:
+        if _WRITE.match(str(sql)):
+            written.add(context["connection"])
+        return execute(sql, parameters, many, context)
+
+    with ExitStack() as stack:
+        for connection in filter(_has_transaction, databases.connections.all(initialized_only=True)):
+            stack.enter_context(connection.execute_wrapper(note))
+        yield
+    if any(map(_has_transaction, written)):
+        raise _refusal(name, "Django")
+
+
+def _has_transaction(connection: Any) -> bool:
+    return connection.connection is not None and (connection.in_atomic_block or not connection.autocommit)
+
+
+def _changed_objects(writes: Writes) -> set[int]:
+    changed = []
+    for session in list(writes.sessions):
+        changed += [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
+    return set(map(id, changed))
+
+
+@cache
+def _listen() -> None:
+    def executed(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+        writes = _writes.get()
+        if writes is not None and _WRITE.match(statement) and not connection._is_autocommit_isolation():
+            writes.transactions.update(filter(None, [connection.get_transaction()]))
+
+    def began(session: Any, _transaction: object) -> None:
+        if (writes := _writes.get()) is not None:
+            writes.sessions.add(session)
+
+    sqlalchemy = import_module("sqlalchemy")
+    sqlalchemy.event.listen(sqlalchemy.Engine, "after_cursor_execute", executed)
+    sqlalchemy.event.listen(import_module("sqlalchemy.orm").Session, "after_transaction_create", began)
+
+
+def _refusal(name: str, library: str) -> StepError:
+    text = f"the writes of the step {name!r} are still in an open transaction of {library}, so it was not stored"
+    return StepError("invalid-step", text, hint="commit inside the step, or begin the transaction in app.around_step")

@@ -1,0 +1,244 @@
+"""The order of one attempt: when a branch receives an outcome, when new work starts, and when the flow is idle.
+
+An outcome's *position* is that of its last entry in the journal. The first run and every replay follow the same rules:
+
+1. One outcome is handed out at a time, the lowest position first, and then the branches run until they are quiet.
+2. An outcome waits until the function has reached every operation that was stored before it.
+3. New work waits until no outcome is left to hand out, and the function has reached every stored operation.
+4. A stored operation is passed over if no branch can reach it, as after a deploy that has removed it.
+
+Threads get no order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import NamedTuple, Protocol
+
+from corgi.base.flows import Entry, EntryKind
+from corgi.client.flows.journal import Journal
+from corgi.client.flows.replay.branches import Branch, Branches
+from corgi.client.flows.replay.shapes import Shape, shapes_of
+
+QUIET_ITERATIONS = 5  # of the event loop; the end of a task reaches the one that has gathered it within fewer
+RESTLESS_ITERATIONS = 100  # after which the turns continue beside a branch that never pauses
+CATCH_UP_S = 60.0  # for which a branch that is busy outside steps can delay the others in a replay
+Future = asyncio.Future[None]
+
+
+class Wait(NamedTuple):
+    """``missing`` returns the least number of entries that can end it, or 0 once they are there."""
+
+    missing: Callable[[], int] | None
+    due_ms: float
+    has_children: bool = False
+
+
+class Idleness(Protocol):
+    """What becomes of an attempt that has nothing to do."""
+
+    def idle(self, *, is_proven: bool) -> None:
+        """Note that operations wait, and none works. ``is_proven``: nothing but the flow can make a branch continue."""
+
+    def has_slot(self) -> bool:
+        """Return whether the attempt may work. If not, ``Turns.changed`` is called once it may."""
+
+
+class Turns:
+    """Each method that waits parks its branch.
+
+    Attributes:
+        active: The number of operations that are not parked, and of the requests that are made for them.
+        changes: The number of calls of ``changed``.
+        waits: The branches that wait for entries or times.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        branches: Branches,
+        journal: Journal,
+        is_reached: Callable[[Entry], bool],
+        idleness: Idleness,
+    ) -> None:
+        self.active = 0
+        self.changes = 0
+        self.waits: dict[Future, Wait] = {}
+        self.is_closed = False
+        self._loop = loop
+        self._branches = branches
+        self._journal = journal
+        self._is_reached = is_reached
+        self._idleness = idleness
+        self._parked: dict[Future, Branch] = {}
+        self._outcomes: list[tuple[int, int, Future]] = []  # a heap by position
+        self._starts: list[tuple[float, int, Future]] = []
+        self._cancelled_before: dict[Future, tuple[str, int]] = {}
+        self._numbers = count()
+        self._reached = 0  # how many of the journal's own entries have been reached or passed over
+        self._seen_arrivals = 0
+        self._seen_changes = self._quiet = self._restless = 0
+        self._is_running = False
+        self._patience: asyncio.TimerHandle | None = None
+        self._is_impatient = False
+
+    # For operations
+
+    async def receive(self, branch: Branch, position: int) -> None:
+        """Return when the outcome at this position is next."""
+        if not self._may_continue(branch):
+            position = -1 if branch.is_thread else position  # it waits only for the attempt's slot
+            heappush(self._outcomes, (position, next(self._numbers), future := self._loop.create_future()))
+            await self._park(branch, future)
+
+    async def start(self, branch: Branch, due_ms: float = inf) -> None:
+        """Return when new work may start. Timers that are due together start in their order."""
+        if branch.is_thread:
+            await self.receive(branch, -1)
+        elif not self._may_continue(branch):
+            self._starts.append((due_ms, next(self._numbers), future := self._loop.create_future()))
+            await self._park(branch, future)
+
+    async def wait(self, branch: Branch, wait: Wait, left_s: float) -> None:
+        """Return when a wait's entries have arrived, or after this time."""
+        self.waits[future := self._loop.create_future()] = wait
+        timer = None if left_s == inf else self._loop.call_later(left_s, self._resume, future)
+        try:
+            await self._park(branch, future)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def await_cancellation(self, branch: Branch, name: str, use: int) -> None:
+        """Wait for the function to repeat a stored cancellation. Return only if it would otherwise wait for ever."""
+        self._cancelled_before[future := self._loop.create_future()] = name, use
+        await self._park(branch, future)
+
+    def changed(self) -> None:
+        """Note that a branch has run, or that the journal or ``active`` has changed."""
+        self.changes += 1
+        if self._seen_arrivals != self._journal.arrivals:
+            self._seen_arrivals = self._journal.arrivals
+            for future in [one for one, wait in self.waits.items() if wait.missing is not None and not wait.missing()]:
+                self._resume(future)
+        if self._parked and not (self._is_running or self.is_closed):
+            self._is_running, self._restless = True, 0
+            self._loop.call_soon(self._await_quiet)
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._end_patience()
+        for future in list(self._parked):
+            future.cancel()
+
+    def _may_continue(self, branch: Branch) -> bool:
+        """Return whether a branch needs no turn, because it is a thread or has nothing beside it."""
+        if self.is_closed:
+            raise asyncio.CancelledError
+        is_alone = len(self._branches.live) <= 1 and self.active == 1 and not self._parked
+        return (is_alone or branch.is_thread) and self._idleness.has_slot()
+
+    async def _park(self, branch: Branch, future: Future) -> None:
+        self._parked[future] = branch
+        branch.is_parked = True
+        self.active -= 1
+        if self.is_closed:
+            future.cancel()
+        self.changed()
+        try:
+            await future
+        finally:
+            self._resume(future)
+
+    def _resume(self, future: Future) -> None:
+        if (branch := self._parked.pop(future, None)) is not None:
+            self.waits.pop(future, None)
+            self._cancelled_before.pop(future, None)
+            branch.is_parked = False
+            self.active += 1
+            if not future.done():
+                future.set_result(None)
+            self.changed()
+
+    # Turns
+
+    def _await_quiet(self) -> None:
+        self._quiet = self._quiet + 1 if self._seen_changes == self.changes else 0
+        self._seen_changes = self.changes
+        self._restless += 1
+        is_alone = len(self._branches.live) <= 1 and not self.active
+        if is_alone or self._quiet >= QUIET_ITERATIONS or self._restless >= RESTLESS_ITERATIONS:
+            self._is_running = False
+            if not self.is_closed:
+                self._take_turn()
+        else:
+            self._loop.call_soon(self._await_quiet)
+
+    def _take_turn(self) -> None:
+        while self._outcomes and self._outcomes[0][2].done():
+            heappop(self._outcomes)
+        if not self._outcomes:
+            self._starts = [start for start in self._starts if not start[2].done()]
+        while (unreached := self._first_unreached()) is not None and self._is_held_up_at(unreached[0]):
+            if not self._passes_over(unreached[1]):
+                if not self.active:
+                    self._idleness.idle(is_proven=False)
+                return
+            self._reached += 1
+        self._end_patience()
+        if self._outcomes or self._starts:
+            if self._idleness.has_slot():
+                self._continue()
+        elif self._parked and not self.active:
+            self._rest()
+
+    def _continue(self) -> None:
+        if self._outcomes:
+            self._resume(heappop(self._outcomes)[2])
+            return
+        starts, self._starts = sorted(self._starts), []
+        for _, _, future in starts:
+            self._resume(future)
+
+    def _rest(self) -> None:
+        is_proven = shapes_of(self._branches).worst is Shape.PARKED
+        if self.waits or not is_proven:
+            self._idleness.idle(is_proven=is_proven)
+            return
+        for future in list(self._cancelled_before):
+            self._resume(future)
+
+    def _first_unreached(self) -> tuple[int, Entry] | None:
+        own = self._journal.own
+        while self._reached < len(own) and self._is_reached(own[self._reached][1]):
+            self._reached += 1
+        return own[self._reached] if self._reached < len(own) else None
+
+    def _is_held_up_at(self, position: int) -> bool:
+        if self._outcomes:
+            return self._outcomes[0][0] > position
+        return bool(self._starts or self._cancelled_before)
+
+    def _passes_over(self, entry: Entry) -> bool:
+        """Apply rule 4. A cancellation that only a timeout can repeat does not wait for that to end again."""
+        worst, timeouts = shapes_of(self._branches)
+        if entry.kind == EntryKind.CANCELLED and (entry.name, entry.generation) in self._cancelled_before.values():
+            if worst is Shape.TIMED:
+                min(timeouts, key=lambda timeout: timeout.when() or inf).reschedule(self._loop.time())
+            return worst is Shape.PARKED
+        if worst is Shape.BUSY and self._patience is None:
+            self._patience = self._loop.call_later(CATCH_UP_S, self._lose_patience)
+        return worst is not Shape.BUSY or self._is_impatient
+
+    def _lose_patience(self) -> None:
+        self._is_impatient = True
+        self.changed()
+
+    def _end_patience(self) -> None:
+        if self._patience is not None:
+            self._patience.cancel()
+        self._patience, self._is_impatient = None, False
