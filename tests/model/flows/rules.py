@@ -53,6 +53,7 @@ class Flow:
         errors: How many attempts have raised an exception. ``died_at`` has the times of the final ones.
         offered_at: By value, when its sending began.
         postponed_at: By name, when a wait has first postponed the job. Its timeout had begun by then.
+        is_handled: Whether its caller has caught its failure, so that its letter may be refused or its retry cancelled.
         lineage: What it shares with the children that replace it: its root's ID, and the places below that.
         revived_after: Its number of deaths when its letter was certainly retried, while its caller was a dead letter.
     """
@@ -78,6 +79,7 @@ class Flow:
         self.revived_after = None
         self.has_returned = False
         self.may_be_dropped = False
+        self.is_handled = False
         self.was_cancel_requested = False
         self.was_cancelled = False
 
@@ -95,7 +97,9 @@ class Flow:
 
     @property
     def may_be_cancelled(self):
-        return self.was_cancel_requested or (self.parent is not None and self.parent.may_be_cancelled)
+        return (
+            self.was_cancel_requested or self.is_handled or (self.parent is not None and self.parent.may_be_cancelled)
+        )
 
     @property
     def must_be_cancelled(self):
@@ -162,6 +166,10 @@ class Flow:
         is_cancelled = self.may_be_cancelled or any(child.may_be_cancelled for child in children)
         if not (is_dead or (state == "cancelled" and is_cancelled)):
             raise Mismatch(f"a child ends as {state} without a reason", self.id, place)
+
+    def handle(self, place):
+        for child in self.children[place][-1:]:
+            child.is_handled = True
 
     def check_value(self, value):
         if not self._allows(named(self.task.plan), value):

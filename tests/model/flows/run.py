@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import corgi
 from corgi.base.part_names import is_steps_name
 from corgi.broker.queues.flows.records import CURSORS_KEY
+from corgi.client.flows.replay.admission import HANDLED
 from corgi.client.results.ids import parse_id
 from model.flows.plans import FUNCTIONS, named, waits_in
 from model.flows.rules import Flow, FlowModel, IdempotencyKeys
@@ -182,6 +183,8 @@ class FlowRun(Run):
                     if name not in flow.sent_at and not flow.has_returned:
                         await self.send(flow, name)
             functions = FUNCTIONS if any(flow.deaths for flow in self.flows.values()) else ()
+            for name in functions:
+                await self.letters(name).drop(lambda letter: HANDLED in letter.error)
             if retried := sum([(await self.letters(name).retry()).resolved for name in functions]):
                 ended = {flow for flow in ended if not flow.deaths}
             await asyncio.sleep(1)

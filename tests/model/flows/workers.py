@@ -196,11 +196,16 @@ class _Attempt:
             self._flow.child_fails(f"{name}/0", failure.state)
             if not catches:
                 raise
+            self._flow.handle(f"{name}/0")
             return [failure.state]
 
     async def _call_all(self, name, function, catches, *plans):
         tasks = [self._child(name, position, plan) for position, plan in enumerate(plans)]
         results = await self._job.call_all(name, self._worker.app.functions[function], tasks, return_failures=catches)
+        for position, result in enumerate(results):
+            if isinstance(result, corgi.JobFailed):
+                self._flow.child_fails(f"{name}/{position}", result.state)
+                self._flow.handle(f"{name}/{position}")
         return [one.state if isinstance(one, corgi.JobFailed) else one for one in results]
 
     def _child(self, name, position, plan):

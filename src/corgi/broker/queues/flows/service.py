@@ -167,9 +167,9 @@ class Flows(Service):
             job = reports[0].query if reports else None
             if reports and reports[0].state == "dead":  # the retry of its letter may need the value
                 job = JobQuery(message.job.token, Offset(reports[0].offset))
-            if job is None:  # a repeated request may find that its value has let the job finish
+            elif job is None:  # a repeated request may find that its value has let the job finish
                 return f.SendValueReply(OK, "", await self._was_sent(part, message))
-            if job.offset < 0 and not job.timer:
+            elif job.offset < 0 and not job.timer:
                 raise CorgiError("unknown-job")
             journals = (await self._leader_of(part)).journals
             edit = partial(edits.send, job=job, entry=message.entry, jobs_end=part.log.end)
