@@ -17,7 +17,7 @@ import attrs
 import numpy as np
 import pytest
 import sqlalchemy as sa
-from pydantic import BaseModel, Field, Json, PrivateAttr, SecretStr, computed_field, field_validator
+from pydantic import AliasChoices, BaseModel, Field, Json, PrivateAttr, SecretStr, computed_field, field_validator
 from sqlalchemy import orm
 
 from corgi import Codec, CorgiError
@@ -270,6 +270,18 @@ def test_stored_supplement_is_read():
     assert len(codec.decode(other).model_fields_set) == 3
     for wrong in (supplement.replace(b"Berlin", b"Atlantis"), supplement.replace(b"Europe", b".."), supplement[:-1]):
         assert "corgi-supplement" in refusal_of(codec.decode, supplemented(data, wrong))
+
+
+class Renamed(BaseModel):
+    full_name: str | None = Field(None, alias="name")
+    blocked: bool = False
+    start: datetime | None = Field(None, validation_alias=AliasChoices("start", "at"))
+
+
+def test_field_that_is_renamed_with_an_alias_stays_set():
+    old, new = codec_for(Change, "json"), codec_for(Renamed, "json")
+    assert new.decode(old.encode(Change(name="ada", at=None))).model_fields_set == {"full_name", "start"}
+    assert old.decode(new.encode(Renamed(name="ada"))).model_fields_set == {"name"}
 
 
 def test_supplement_is_bounded(monkeypatch):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime, time, timedelta, timezone, tzinfo
+from functools import lru_cache
 from typing import Any
 from zlib import crc32
 from zoneinfo import ZoneInfo
@@ -18,7 +19,7 @@ from corgi.base.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX, supplement_
 from corgi.base.records import Header
 from corgi.client.arguments import Headers, as_bytes, header_list
 from corgi.client.messages import Message
-from corgi.client.values.parts import DEPTH_MAX, SCALARS, SETS, Place, RefusalError, field_names, parts_of, with_parts
+from corgi.client.values.parts import DEPTH_MAX, SCALARS, SETS, Place, RefusalError, is_model, parts_of, with_parts
 
 
 class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -26,7 +27,7 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         zone: The IANA time zone of a datetime or a time or, if the format has only UTC, an offset in seconds.
-        fields_set: The fields of a Pydantic model that were set, unless all were.
+        fields_set: The keys of the fields of a Pydantic model that were set, unless all were.
         parts: The facts of its parts, each with the places that share them. No places means every position.
     """
 
@@ -144,8 +145,31 @@ def zone_name(value: datetime | time) -> str | None:
 
 
 def _fields_set(value: Any) -> tuple[str, ...] | None:
-    names = getattr(value, "model_fields_set", None)
-    return None if names is None or names.issuperset(field_names(value.__class__) or ()) else tuple(sorted(names))
+    if not is_model(type(value)):
+        return None
+    names, keys = value.model_fields_set, _keys_of(value.__class__)
+    if names.issuperset(keys):
+        return None
+    return tuple(sorted([keys[name][0] if name in keys else name for name in names]))
+
+
+@lru_cache(maxsize=1024)
+def _keys_of(model: Any) -> dict[str, tuple[str, ...]]:
+    """Return the key under which each field is written, and then those that other deploys may have given it."""
+    keys = {name: field.serialization_alias or name for name, field in model.model_fields.items()}
+    written = set(keys.values())
+    found = {}
+    for name, field in model.model_fields.items():
+        others = [name, *getattr(field.validation_alias, "choices", [field.validation_alias])]
+        found[name] = (keys[name], *[one for one in others if isinstance(one, str) and one not in written])
+    return found
+
+
+def _restore_fields_set(model: Any, sent: frozenset[str]) -> None:
+    """An excluded field may have been set, although the encoding lacks it."""
+    names, keys = model.model_fields_set, _keys_of(model.__class__)
+    names.intersection_update(sent.difference(keys))  # the extra fields
+    names.update([name for name, own in keys.items() if not sent.isdisjoint(own)])
 
 
 def _restored(value: Any, facts: Facts) -> Any:
@@ -153,9 +177,8 @@ def _restored(value: Any, facts: Facts) -> Any:
     if facts.zone is not None and isinstance(value, datetime | time):
         zone = ZoneInfo(facts.zone) if isinstance(facts.zone, str) else timezone(timedelta(seconds=facts.zone))
         return _in_zone(value, zone) if isinstance(value, datetime) else value.replace(tzinfo=zone)
-    if facts.fields_set is not None and hasattr(value, "model_fields_set"):
-        value.model_fields_set.update(field_names(value.__class__) or ())  # an excluded field may have been set
-        value.model_fields_set.intersection_update(facts.fields_set)
+    if facts.fields_set is not None and is_model(type(value)):
+        _restore_fields_set(value, frozenset(facts.fields_set))
     if not facts.parts or not (parts := parts_of(value)):
         return value
     for places, inner in facts.parts:
