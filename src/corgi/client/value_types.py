@@ -6,9 +6,13 @@ from numbers import Integral, Real
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, is_typeddict
 
+import msgspec
+
 from corgi.base.errors import CorgiError
 from corgi.client.codecs import Codec, codec_for
+from corgi.client.values.supplements import Facts, is_marked_raw, supplement_of, with_facts
 
+_ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
 _HINT = "compare the value with the function's annotations"
 _NUMBERS: dict[type, type] = {int: Integral, float: Real}  # also accepted, such as those of NumPy
 
@@ -45,6 +49,42 @@ class ValueType:
             return self._codec.decode(data)
         except CorgiError as error:
             raise CorgiError("codec", f"{self._subject}: {error.message}", hint=_HINT) from error
+
+
+class ResultType(ValueType):
+    """The type of a result or a step's value, which a deploy may widen from ``str`` or ``bytes`` to a union.
+
+    Those two are stored raw. A supplement marks the JSON of such a union, and a raw value that looks like JSON.
+    """
+
+    def __init__(self, annotation: Any, subject: str) -> None:
+        super().__init__(annotation, subject)
+        raw = next((one for one in (str, bytes) if one in self._classes), None)
+        self._other_format = None if raw is None else ValueType(Annotated[raw, "JSON"] if self.is_raw else raw, subject)
+
+    def encode(self, value: object) -> bytes:
+        data = super().encode(value)
+        if self._other_format is None or supplement_of(data) or (self.is_raw and not _is_json(data)):
+            return data
+        return with_facts(data, Facts(is_raw=self.is_raw))
+
+    def decode(self, data: bytes) -> Any:
+        if self._other_format is not None and self._was_raw(data) != self.is_raw:
+            return self._other_format.decode(data)
+        return super().decode(data)
+
+    def _was_raw(self, data: bytes) -> bool:
+        if supplement_of(data):
+            return is_marked_raw(data)
+        return self.is_raw or not _is_json(data)
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        _ANY_JSON.decode(data)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
 
 
 def _members(annotation: Any) -> list[Any]:

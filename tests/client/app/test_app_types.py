@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import make_dataclass
 from datetime import UTC, datetime
+from itertools import product
 from typing import Annotated, Any, Literal, TypedDict
 
 import attrs
@@ -18,6 +19,7 @@ from corgi.base.declarations import ARGUMENT_TYPE
 from corgi.client.app import newer_jobs
 from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
 from corgi.client.app.signature import Signature
+from corgi.client.app.step_types import value_type
 
 TOPIC = "shop.book"
 Old = make_dataclass("Booking", [("seat", int)])
@@ -117,6 +119,22 @@ def test_widening_changes_no_value_in_either_order(narrow, wide, value):
         assert Signature(function_of(own), TOPIC, {}).decode(job_of(sent, value), corgi.Context()) == (value,)
 
 
+def result_of(annotation):
+    function = function_of(int)
+    function.__annotations__["return"] = annotation
+    return Signature(function, TOPIC, {}).result
+
+
+@pytest.mark.parametrize("type_of", [result_of, value_type])
+@pytest.mark.parametrize("value", ["null", "17", '"quoted"', "", "plain", b'"YQ=="', b"\xff"])
+def test_widened_result_or_step_keeps_its_value(type_of, value):
+    narrow, wide = type_of(type(value)), type_of(type(value) | int | None)
+    for writer, reader in product((narrow, wide), repeat=2):
+        assert reader.decode(writer.encode(value)) == value
+    with pytest.raises(corgi.CorgiError, match="got `int`"):
+        narrow.decode(wide.encode(17))
+
+
 def test_json_that_was_submitted_as_bytes_can_get_a_type():
     assert Signature(function_of(Old), TOPIC, {}).decode(job_of(bytes, b'{"seat":1}'), corgi.Context()) == (Old(1),)
 
@@ -135,6 +153,18 @@ async def test_new_field_waits_for_a_new_worker(virtual_cluster, caplog, is_roll
         async with working(new):
             assert await job.result("2m") == repr(INSURED)
     assert "waits for a worker with newer code: the argument of shop.book: the field `$.insured`" in caplog.text
+
+
+@long
+async def test_result_of_a_widened_worker_reaches_an_old_submitter(virtual_cluster):
+    (_, book), new = release(virtual_cluster, int), app_of(virtual_cluster)
+
+    @new.job("book")
+    async def widened(seat: int) -> str | None:
+        return f"seat {seat}"
+
+    async with working(new):
+        assert await book.request(7) == "seat 7"
 
 
 @long

@@ -14,7 +14,7 @@ from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
 from corgi.client.app.context import Context
 from corgi.client.arguments import Headers
 from corgi.client.messages import Message
-from corgi.client.value_types import ValueType
+from corgi.client.value_types import ResultType, ValueType
 from corgi.client.values.supplements import value_of, with_supplement
 
 _HINT = "compare the value with the function's annotations"
@@ -56,7 +56,7 @@ class Signature:
         self.argument = ValueType(hints[arguments[0].name], f"the argument of {name}") if arguments else None
         self.type = ArgumentType(hints[arguments[0].name] if arguments else NO_ARGUMENT, name)
         self.default = tuple([one.default for one in arguments if one.default is not one.empty])
-        self.result = ValueType(hints["return"], f"the result of {name}")
+        self.result = ResultType(hints["return"], f"the result of {name}")
 
     def encode(self, arguments: tuple[object, ...]) -> bytes | None:
         """Return the value of a job with these arguments, or None without one. Raises "invalid-argument" or "codec"."""

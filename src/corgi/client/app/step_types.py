@@ -15,7 +15,7 @@ from typing import Any, Self, get_args, get_origin, get_type_hints
 
 from corgi.base.errors import CorgiError
 from corgi.client.flows.replay.errors import StepError
-from corgi.client.value_types import ValueType
+from corgi.client.value_types import ResultType, ValueType
 
 INFERRED: Any = object()
 
@@ -109,6 +109,6 @@ def _with_owner(annotation: Any, owner: type | None) -> Any:
 @lru_cache(maxsize=1024)
 def _value_type(annotation: Any) -> ValueType:
     try:
-        return ValueType(type(None) if annotation is None else annotation, "the value of a step")
+        return ResultType(type(None) if annotation is None else annotation, "the value of a step")
     except CorgiError as error:
         raise StepError.of(error) from None

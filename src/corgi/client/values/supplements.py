@@ -29,11 +29,13 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
         zone: The IANA time zone of a datetime or a time or, if the format has only UTC, an offset in seconds.
         fields_set: The keys of the fields of a Pydantic model that were set, unless all were.
         parts: The facts of its parts, each with the places that share them. No places means every position.
+        is_raw: The encoding is the text or the bytes themselves, although it looks like JSON.
     """
 
     zone: str | int | None = None
     fields_set: tuple[str, ...] | None = None
     parts: tuple[tuple[tuple[Place, ...], Facts], ...] = ()
+    is_raw: bool = False
 
 
 class Supplemented(bytes):
@@ -93,6 +95,13 @@ def with_facts(data: bytes, facts: Facts | None) -> bytes:
         )
         raise RefusalError(problem, "split the value, or store it elsewhere and pass on its location")
     return supplemented(data, supplement)
+
+
+def is_marked_raw(data: bytes) -> bool:
+    try:
+        return _SUPPLEMENT.decode(supplement_of(data))[1].is_raw
+    except msgspec.DecodeError:  # ``restored`` reports it
+        return False
 
 
 def restored(value: Any, data: bytes) -> Any:
