@@ -112,6 +112,16 @@ class Doubled:
 
 
 @dataclass
+class Cart:
+    def __post_init__(self):
+        self.items, self.lock, self.links = [], Lock(), [self, self.holding]
+
+    def holding(self, item):
+        self.items.append(item)
+        return self
+
+
+@dataclass
 class Box(Generic[T]):
     item: T
 
@@ -164,6 +174,7 @@ def refusal_of(encode, value):
         (Cleanup, Cleanup(token="t0ken"), "`$.token` is a secret", "a queue would show it"),
         (Price, Price(cents=3), "`$.cents`", "validator"),
         (Doubled, Doubled(1), "`$.number`", "__post_init__"),
+        (Cart, Cart().holding("fig"), "`$.items` is not a field", "declare it as a field"),
         (Booking, Booking(entries=[Refund(cents=5)]), "`$.entries[0]` would arrive as Charge", "Literal"),
         (Private, owned(), "`$._owner`", "private"),
         (Export, Export("ada"), "`$._owner`", "private"),
@@ -204,6 +215,7 @@ def test_changed_value_is_refused(annotation, value, problem, remedy):
         (OrderedDict[str, int], OrderedDict(a=1)),
         (Counter, Counter("aab")),
         (Cleanup, Cleanup()),
+        (Cart, Cart()),
         (StrictLine, StrictLine(cents=1)),
         (OpenLine, OpenLine(cents=1, note="a")),
         (list[Hook], [Hook(body='{"a": 1}')]),

@@ -6,13 +6,23 @@ class pass, such as a list for a tuple, and so do equal scalars, such as a ``str
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from datetime import UTC, datetime, time
 from math import isfinite
 from numbers import Number
 from typing import Any
 
-from corgi.client.values.parts import ROW_HINT, SCALARS, SEQUENCES, SETS, RefusalError, is_record, parts_of, row_state
+from corgi.client.values.parts import (
+    ROW_HINT,
+    SCALARS,
+    SEQUENCES,
+    SETS,
+    Place,
+    RefusalError,
+    is_record,
+    parts_of,
+    row_state,
+)
 from corgi.client.values.supplements import zone_name
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -55,14 +65,35 @@ def compare(sent: Any, received: Any) -> None:
             raise refusal.at(place) from None
     if len(others) > len(parts):
         raise RefusalError("would be added", _VALUE_HINT).at(next(place for place in others if place not in parts))
-    if hasattr(sent, "model_fields_set") and (names := sent.model_fields_set ^ received.model_fields_set):
-        hint = f"{_VALUE_HINT}; the models in a set must have the same fields set"
-        raise RefusalError("would differ in model_fields_set", hint).at(min(names))
+    if is_record(sent):
+        _compare_beside_fields(sent, received, parts)
 
 
 def refusal_of_secret(value: object) -> RefusalError | None:
     """Return the refusal of a value that would not arrive, if it is one of Pydantic's secrets."""
     return RefusalError("is a secret", _SECRET_HINT) if hasattr(value, "get_secret_value") else None
+
+
+def _compare_beside_fields(sent: Any, received: Any, fields: Container[Place]) -> None:
+    """Compare what a record keeps beside its fields, such as the attributes that ``__post_init__`` has made."""
+    if hasattr(sent, "model_fields_set") and (names := sent.model_fields_set ^ received.model_fields_set):
+        hint = f"{_VALUE_HINT}; the models in a set must have the same fields set"
+        raise RefusalError("would differ in model_fields_set", hint).at(min(names))
+    for name, other in getattr(received, "__dict__", {}).items():
+        if name not in fields and not _has_same_data(vars(sent).get(name, other), other):
+            raise RefusalError("is not a field, and would change", "declare it as a field").at(name)
+
+
+def _has_same_data(sent: Any, received: Any) -> bool:
+    """A lock or a client is no data, and a record here is often a link back to the value's owner."""
+    if sent is received or callable(sent) or not _defines_equality(type(sent)):
+        return True
+    if is_record(sent):
+        return type(sent) is type(received)
+    if isinstance(sent, SETS) or (parts := parts_of(sent)) is None:
+        return _are_equal(sent, received)
+    others = parts_of(received) or {}
+    return parts.keys() == others.keys() and all(_has_same_data(parts[place], others[place]) for place in parts)
 
 
 def _is_same_kind(sent: Any, received: Any) -> bool:
