@@ -213,7 +213,9 @@ def _write_custom(value: Any, *, round_trip: bool) -> Any:
         return value.model_dump(mode="json", by_alias=True, round_trip=round_trip)
     if isinstance(value, str):
         return str.__str__(value)
-    if isinstance(value, Real):  # such as those of NumPy
+    if (kind := getattr(getattr(value, "dtype", None), "kind", "")) == "b" and not value.shape:  # NumPy's bool
+        return bool(value)
+    if isinstance(value, Real) and kind != "m":  # such as those of NumPy, whose durations would lose their unit
         return int(value) if isinstance(value, Integral) else float(value)
     raise TypeError(f"unsupported type {type(value).__name__}")
 

@@ -7,13 +7,15 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from datetime import time as time_of_day
 from decimal import Decimal
-from enum import StrEnum
+from enum import Enum, StrEnum
 from functools import reduce
+from pathlib import Path
 from threading import Lock
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
 import attrs
+import msgspec
 import numpy as np
 import pytest
 import sqlalchemy as sa
@@ -143,6 +145,30 @@ class Color(StrEnum):
     RED = "red"
 
 
+class Size(Enum):
+    SMALL = "s"
+
+
+class Defaults(BaseModel, use_enum_values=True):  # Pydantic does not validate them
+    size: Size = Size.SMALL
+    folder: Path = "reports"
+
+
+class ScaledDefault(Price):
+    cents: int = 3
+
+
+class Attributes(dict):
+    __getattr__ = dict.get
+
+
+class StrictAttributes(dict):
+    __getattr__ = dict.__getitem__
+
+
+Keyword = msgspec.defstruct("Keyword", [("from", int)])
+
+
 class Seasonal(tzinfo):
     def utcoffset(self, time):
         return None if time is None else timedelta(hours=time.month // 6)
@@ -173,6 +199,9 @@ def refusal_of(encode, value):
         (Cleanup, Cleanup(tenant="ada"), "`$.tenant`", "excluded"),
         (Cleanup, Cleanup(token="t0ken"), "`$.token` is a secret", "a queue would show it"),
         (Price, Price(cents=3), "`$.cents`", "validator"),
+        (ScaledDefault, ScaledDefault(), "`$.cents`", "validator"),
+        (float | Literal[-1], 5, "Invalid enum value", ""),
+        (dict, {"wait": np.timedelta64(5, "ns")}, "`$.wait` cannot be encoded", ""),
         (Doubled, Doubled(1), "`$.number`", "__post_init__"),
         (Cart, Cart().holding("fig"), "`$.items` is not a field", "declare it as a field"),
         (Booking, Booking(entries=[Refund(cents=5)]), "`$.entries[0]` would arrive as Charge", "Literal"),
@@ -216,6 +245,11 @@ def test_changed_value_is_refused(annotation, value, problem, remedy):
         (Counter, Counter("aab")),
         (Cleanup, Cleanup()),
         (Cart, Cart()),
+        (Defaults, Defaults()),
+        (Defaults, Defaults(size=Size.SMALL)),
+        (list, [Attributes(a=1), StrictAttributes(a=1)]),
+        (Keyword, Keyword(1)),
+        (dict, {"passed": np.float64(1) > 0}),
         (StrictLine, StrictLine(cents=1)),
         (OpenLine, OpenLine(cents=1, note="a")),
         (list[Hook], [Hook(body='{"a": 1}')]),

@@ -19,6 +19,7 @@ from corgi.client.values.parts import (
     SETS,
     Place,
     RefusalError,
+    is_model,
     is_record,
     parts_of,
     row_state,
@@ -71,12 +72,12 @@ def compare(sent: Any, received: Any) -> None:
 
 def refusal_of_secret(value: object) -> RefusalError | None:
     """Return the refusal of a value that would not arrive, if it is one of Pydantic's secrets."""
-    return RefusalError("is a secret", _SECRET_HINT) if hasattr(value, "get_secret_value") else None
+    return RefusalError("is a secret", _SECRET_HINT) if hasattr(type(value), "get_secret_value") else None
 
 
 def _compare_beside_fields(sent: Any, received: Any, fields: Container[Place]) -> None:
     """Compare what a record keeps beside its fields, such as the attributes that ``__post_init__`` has made."""
-    if hasattr(sent, "model_fields_set") and (names := sent.model_fields_set ^ received.model_fields_set):
+    if is_model(type(sent)) and (names := sent.model_fields_set ^ received.model_fields_set):
         hint = f"{_VALUE_HINT}; the models in a set must have the same fields set"
         raise RefusalError("would differ in model_fields_set", hint).at(min(names))
     for name, other in getattr(received, "__dict__", {}).items():
@@ -99,7 +100,7 @@ def _has_same_data(sent: Any, received: Any) -> bool:
 def _is_same_kind(sent: Any, received: Any) -> bool:
     if is_record(sent) or is_record(received):
         return _class_of(sent) is _class_of(received)
-    if hasattr(sent, "_fields") and not isinstance(received, tuple):  # a named tuple
+    if hasattr(type(sent), "_fields") and not isinstance(received, tuple):  # a named tuple
         return False
     return any(isinstance(sent, kind) and isinstance(received, kind) for kind in (SEQUENCES, SETS, Mapping))
 

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from inspect import getattr_static
+from keyword import iskeyword
 from math import isfinite
 from types import MemberDescriptorType, NoneType
 from typing import Any, get_origin
@@ -66,7 +67,7 @@ class _Compiler:
         if isinstance(info, types.Metadata):
             return self._expression(info.type, x)
         if isinstance(info, types.UnionType):
-            return f"({' or '.join([self._expression(one, x) for one in info.types])})"
+            return self._union(info, x)
         if isinstance(info, types.DataclassType | types.StructType | types.NamedTupleType):
             return self._record(info, x)
         if isinstance(info, types.CollectionType):
@@ -74,6 +75,13 @@ class _Compiler:
         if isinstance(info, types.DictType):
             return self._dict(info, x)
         return self._scalar(info, x)
+
+    def _union(self, info: types.UnionType, x: str) -> str:
+        """An integer is not exact as a float here, since a member such as ``Literal[-1]`` would have to read it."""
+        tests = [self._expression(one, x) for one in info.types if one != types.FloatType()]
+        if len(tests) < len(info.types):
+            tests.append(f"type({x}) is float and isfinite({x})")
+        return f"({' or '.join(tests)})"
 
     def _scalar(self, info: types.Type, x: str) -> str:
         match info:
@@ -100,7 +108,8 @@ class _Compiler:
         if id(info) not in self._records:
             self._records[id(info)] = ""
             cls = get_origin(info.cls) or info.cls
-            if _only_stores(cls, [field.name for field in info.fields]):
+            names = [field.name for field in info.fields]
+            if _only_stores(cls, names) and not any(map(iskeyword, names)):
                 fields = [self._expression(field.type, f"x.{field.name}") for field in info.fields]
                 body = " and ".join([self._is("x", cls), *fields])
                 self._records[id(info)] = self._name(self._function(body))
