@@ -333,6 +333,8 @@ def test_field_that_is_renamed_with_an_alias_stays_set():
 def test_supplement_is_bounded(monkeypatch):
     codec = codec_for(list[Change], "json")
     assert len(supplement_of(codec.encode([Change(at=NOON)] * 100))) < 120
+    by_key = codec_for(dict[str, datetime], "json").encode({f"key-{number}": NOON for number in range(100)})
+    assert len(supplement_of(by_key)) < 120
     monkeypatch.setattr("corgi.client.values.supplements.SUPPLEMENT_BYTES_MAX", 10)
     assert "the limit is 10" in refusal_of(codec.encode, [Change()])
 

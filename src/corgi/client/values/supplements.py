@@ -20,7 +20,17 @@ from corgi.base.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX, supplement_
 from corgi.base.records import Header
 from corgi.client.arguments import Headers, as_bytes, header_list
 from corgi.client.messages import Message
-from corgi.client.values.parts import DEPTH_MAX, SCALARS, SETS, Place, RefusalError, is_model, parts_of, with_parts
+from corgi.client.values.parts import (
+    DEPTH_MAX,
+    SCALARS,
+    SETS,
+    Place,
+    RefusalError,
+    is_model,
+    is_record,
+    parts_of,
+    with_parts,
+)
 
 
 class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -29,7 +39,7 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         zone: The IANA time zone of a datetime or a time or, if the format has only UTC, an offset in seconds.
         fields_set: The keys of the fields of a Pydantic model that were set, unless all were.
-        parts: The facts of its parts, each with the places that share them. No places means every position.
+        parts: The facts of its parts, each with the places that share them. No places means every part.
         is_raw: The encoding is the text or the bytes themselves, although it looks like JSON.
     """
 
@@ -140,7 +150,7 @@ def facts_of(value: Any, *, with_offsets: bool, depth: int = 0) -> Facts | None:
                 groups.setdefault(facts, []).append(place)
         except RefusalError as refusal:
             raise refusal.at(place) from None
-    if 0 in parts and [len(places) for places in groups.values()] == [len(parts)]:
+    if not is_record(value) and [len(places) for places in groups.values()] == [len(parts)]:
         groups = {facts: [] for facts in groups}
     elif isinstance(value, SETS):  # a reader has the members in another order, so the comparison refuses this
         groups = {}
@@ -206,7 +216,7 @@ def _restored(value: Any, facts: Facts) -> Any:
     if not facts.parts or not (parts := parts_of(value)):
         return value
     for places, inner in facts.parts:
-        for place in places or range(len(parts)):
+        for place in places or list(parts):
             if place in parts:
                 parts[place] = _restored(parts[place], inner)
     return with_parts(value, parts)
