@@ -27,7 +27,7 @@ EXEMPT = {
     "It sends nothing to the cluster.": (
         "Codec", "CorgiError", "DeadLetter", "Endpoint", "JobFailed", "Message", "Outcomes", "PendingReceipt",
         "Settlement", "TLS",
-        "App around job",
+        "App around around_step job",
         "Context idempotency_key",
         "Corgi batch dead_letters job ready topic",
         "Delivered extend header",

@@ -54,9 +54,17 @@ class EntryKind(IntEnum):
     OUTCOME = 9  # name: the child's token; state, text, value; number: its offset
     FAILED = 10  # name, generation, text, state; value: the exception of a step; number: its backoff in ms
     PASSED = 11  # name, generation, state: the function has gone past this failure, so nothing repeats the try
-    CANCELLED = 12  # name, state; generation: the number of earlier uses of the name. The function has cancelled this.
+    CANCELLED = 12  # name, state; generation: the number of earlier uses of the name; number: a ``Cancellation``
     SET_ASIDE = 13  # name, text; generation: the number of earlier values; value: the ``digest_of`` one that is unfit
     PENDING = 14  # name, generation; number: the run. A retry repeats this call or wait if it has failed by then.
+
+
+class Cancellation(IntEnum):
+    """What has become of an operation that the function has cancelled. Here the last entry counts, until PASSED."""
+
+    SEEN = 0  # every replay waits until the function cancels it again
+    PASSED = 1  # the function has also gone past it
+    VOID = 2  # the attempt has failed before that, so a retry runs it
 
 
 ARRIVALS = frozenset((EntryKind.SENT, EntryKind.OUTCOME))  # these come from outside, and a job can wait for them

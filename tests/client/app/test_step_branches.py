@@ -2,8 +2,9 @@
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
+import anyio
 import pytest
 from app_support import app_of, until_state, working
 
@@ -306,7 +307,24 @@ async def with_timeout(branch):
         await branch
 
 
+async def with_wrapped_timeout(branch):
+    @asynccontextmanager
+    async def deadline():
+        async with asyncio.timeout(100):
+            yield
+
+    async with deadline():
+        await branch
+
+
+async def with_cancel_scope(branch):
+    with anyio.fail_after(100):
+        await branch
+
+
 SHAPES = {
+    "wrapped timeout": (with_wrapped_timeout, False),
+    "cancel scope": (with_cancel_scope, False),
     "task": (asyncio.create_task, True),
     "gather": (lambda branch: asyncio.gather(asyncio.gather(branch)), True),
     "wait": (join_by_wait, True),
@@ -353,6 +371,49 @@ async def test_timeout_around_a_wait_ends_it_once(virtual_cluster):
         await asyncio.sleep(50)
         assert await job.send("approval", "ada")
         assert await job.result("3s") == ["late", "late", "ada"]
+
+
+async def test_replay_lets_only_the_timeouts_of_the_first_run_end(virtual_cluster):
+    app, paths = app_of(virtual_cluster), set()
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> None:
+        async def limited(name, before_s, limit_s):
+            await job.sleep(f"before {name}", before_s)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(limit_s):
+                    return await job.wait_for(name, str, timeout=None)
+
+        async def impatient():
+            sleeping = asyncio.create_task(job.sleep("nap", 100))
+            done, _ = await asyncio.wait([sleeping], timeout=80)
+            await job.step("reminder" if not done else "bonus", same, 1)
+            await sleeping
+            return bool(done)
+
+        paths.add(tuple(await asyncio.gather(limited("late", 0, 60), limited("sent", 55, 40), impatient())))
+        await job.sleep("later", "1s")
+
+    job = await flow.submit()
+    async with working(app):
+        await asyncio.sleep(90)
+        await job.send("sent", "ada")
+        await job.result("10m")
+    assert paths == {(None, "ada", False)}
+
+
+async def test_functions_timeout_continues_after_its_last_wait_is_cancelled(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(attempts=1, timeout="3s")
+    async def flow(job: corgi.Context) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(job.sleep("nap", "1d"), 1)
+        await asyncio.sleep(20)
+
+    job = await flow.submit()
+    async with working(app):
+        assert "handler-timeout" in (await failure_of(job)).error
 
 
 async def test_deploy_can_remove_and_reorder_the_steps_of_branches(virtual_cluster):

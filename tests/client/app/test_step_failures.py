@@ -73,7 +73,7 @@ async def test_reading_what_a_replay_lacks_takes_no_other_path(virtual_cluster):
             await job.step("charge", bank.charge)
         except Declined as error:
             with suppress(Exception):
-                await job.sleep(f"cool down {error.response is None}", "5s")
+                await job.sleep("cool down", "5s" if error.response else "1s")
             await job.step("other path", bank.do, "other path")
 
     job = await book.submit()
@@ -179,6 +179,63 @@ async def test_failure_that_the_flow_has_not_gone_past_is_retried(virtual_cluste
         await job.result("20s")
     assert [effect for effect in bank.effects if effect != "mailed"] == ["declined", "charged"]
     assert bank.effects.count("mailed") <= 1
+
+
+async def test_branch_that_awaits_a_failed_task_and_compensates_goes_past_it(virtual_cluster):
+    app, bank = app_of(virtual_cluster), Bank(ConnectionError("the bank is down"))
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async def compensate(payment):
+            try:
+                await payment
+            except ConnectionError:
+                await job.step("release", bank.do, "released")
+                raise
+
+        await asyncio.create_task(compensate(asyncio.create_task(job.step("charge", bank.charge))))
+
+    await book.submit()
+    assert (await app.run(until_idle=True)).dead == 1
+    assert bank.effects == ["declined", "released"]
+
+
+async def test_failure_of_a_task_that_nobody_has_awaited_yet_is_retried(virtual_cluster):
+    app, bank = app_of(virtual_cluster), Bank(ConnectionError("the bank is down"))
+
+    @app.job(attempts=2)
+    async def book(job: corgi.Context) -> None:
+        payment = asyncio.create_task(job.step("charge", bank.charge))
+        for name in ("mailed", "printed"):
+            await job.step(name, asyncio.sleep, 1, returns=None)
+        await payment
+
+    await book.submit()
+    assert (await app.run(until_idle=True)).handled == 1
+    assert bank.effects == ["declined", "charged"]
+
+
+@pytest.mark.parametrize("style", ["escapes", "escapes later", "is caught and raised later"])
+async def test_step_that_a_timeout_has_cancelled_is_retried(virtual_cluster, style):
+    app, durations = app_of(virtual_cluster), [1, 100]
+
+    async def work() -> bool:
+        return await asyncio.sleep(durations.pop(), True)
+
+    @app.job(attempts=2)
+    async def flow(job: corgi.Context) -> None:
+        async def limited():
+            with suppress(*[TimeoutError] * ("caught" in style)):
+                return await asyncio.wait_for(job.step("work", work), 5)
+
+        nap = job.sleep("nap", "20s")
+        if (await asyncio.gather(limited(), nap, return_exceptions=style != "escapes"))[0] is not True:
+            raise RuntimeError("too slow")
+
+    job = await flow.submit()
+    async with working(app):
+        await job.result()
+    assert not durations
 
 
 @pytest.mark.parametrize(("last_failures", "state"), [(1, "succeeded"), (2, "dead")])

@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import ContextVar
 
 import pytest
@@ -43,7 +45,13 @@ def names(sessions):
         return set(session.scalars(select(Row.name)))
 
 
+def in_another_thread(session):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(WRITES["statement"], session).result()
+
+
 WRITES = {
+    "in another thread": in_another_thread,
     "statement": lambda session: session.execute(text("/* new */ insert into rows values (2, 'new')")),
     "added": lambda session: session.add(Row(name="new")),
     "changed": lambda session: setattr(session.get(Row, 1), "name", "new"),
@@ -73,7 +81,8 @@ def test_step_is_stored_only_with_its_writes(corgi_embedded, sessions, hook, wri
     @app.job()
     def flow(job: corgi.Context) -> None:
         job.sync.step("read", read)
-        job.sync.step("write", work)
+        with suppress(Exception):
+            job.sync.step("write", work)
         job.sync.sleep("nap", "1d")
 
     job = flow.sync.submit()
@@ -81,7 +90,7 @@ def test_step_is_stored_only_with_its_writes(corgi_embedded, sessions, hook, wri
     status = job.status()
     if hook == "around":
         assert REFUSAL in status.error
-        assert ([step.state for step in status.steps], names(sessions)) == (["succeeded", "failed"], {"old"})
+        assert ([step.name for step in status.steps], names(sessions)) == (["read"], {"old"})
     else:
         assert (status.state, "new" in names(sessions)) == ("succeeded", True)
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from collections import Counter
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
@@ -45,6 +44,10 @@ def worker_of(app):
         finally:
             stop.set()
         worker.result()
+
+
+def until_waiting(function, job):
+    eventually_sync(lambda: function.sync.job(job.id).status().state == "waiting")
 
 
 def states(job):
@@ -232,7 +235,7 @@ def test_thread_of_a_pool_races_without_being_interrupted(corgi_embedded):
         waits = {pool.submit(job.sync.wait_for, name, str, timeout="1d"): name for name in ("pay", "cancel")}
         pool.shutdown(wait=False)
         [winner] = wait(waits, return_when=FIRST_COMPLETED).done
-        time.sleep(0.3)
+        until_waiting(flow, job)
         return job.sync.step("winner", waits.get, winner, returns=str)
 
     job = flow.sync.submit()
@@ -250,9 +253,11 @@ def test_thread_that_is_busy_before_its_first_step_runs_to_its_end(corgi_embedde
     def flow(job: corgi.Context) -> str:
         def ask():
             interrupted.wait(PATIENCE_S)
-            time.sleep(0.1)
+            if not (is_joined or is_replay):
+                until_waiting(flow, job)
             job.sync.step("ask", flow.sync.job(job.id).send, "approval", "ada", returns=bool)
 
+        is_replay = interrupted.is_set()
         asking = pool.submit(ask)
         try:
             return job.sync.wait_for("approval", str, timeout=None)
@@ -266,26 +271,28 @@ def test_thread_that_is_busy_before_its_first_step_runs_to_its_end(corgi_embedde
 
 
 def test_gathered_threads_are_suspended_once_all_wait(corgi_embedded):
-    app, starts, asked = corgi.App("shop"), [], []
-    child = app.job()(double)
+    app, asked, suspended = corgi.App("shop"), [], threading.Event()
 
     @app.job(attempts=1)
     def flow(job: corgi.Context) -> list[int]:
         def busy():
-            time.sleep(0 if asked else 0.3)
+            if not asked:
+                until_waiting(flow, job)
             asked.append(job.waiting)
-            return job.sync.call("double", child, 2)
+            return job.sync.step("double", double, 2)
 
-        starts.append(1)
-        return job.sync.gather(lambda: job.sync.wait_for("approval", int, timeout=None), busy)
+        try:
+            return job.sync.gather(lambda: job.sync.wait_for("approval", int, timeout=None), busy)
+        finally:
+            suspended.set()
 
     job = flow.sync.submit()
-    corgi_embedded.run_until_idle_sync(app)
-    assert states(job) == ("waiting", {"approval": "waiting", "double": "succeeded"})
-    assert (asked[0], len(starts)) == (False, 2)
-    job.send("approval", 1)
-    corgi_embedded.run_until_idle_sync(app)
-    assert job.result() == [1, 4]
+    with worker_of(app):
+        assert suspended.wait(PATIENCE_S)
+        assert states(job)[1] == {"approval": "waiting", "double": "succeeded"}
+        job.send("approval", 1)
+        assert job.result(PATIENCE_S) == [1, 4]
+    assert asked == [False, False]
 
 
 @pytest.mark.parametrize("style", ["gather", "pool"])
@@ -316,9 +323,8 @@ def test_failed_step_in_a_thread_is_retried_unless_its_branch_has_gone_on(corgi_
 
     job = flow.sync.submit()
     corgi_embedded.run_until_idle_sync(app)
-    assert job.result()[1:] == ["charged", "charged"]
-    assert runs["flaky"] == 2
-    assert style == "gather" or (job.result()[0], runs["caught"]) == ("released", 1)
+    assert job.result() == ["released", "charged", "charged"]
+    assert runs == {"caught": 1, "flaky": 2, "fine": 1}
 
 
 def test_cancellation_ends_a_thread_that_stays(corgi_embedded):
@@ -375,5 +381,7 @@ def test_error_beside_a_waiting_thread_fails_the_attempt(corgi_embedded, source)
             fail_in("finally")
 
     job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    job.send("approval", 1)
     corgi_embedded.run_until_idle_sync(app)
     assert job.status().error == f"ConnectionError: {source}"

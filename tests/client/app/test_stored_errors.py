@@ -5,6 +5,8 @@ import subprocess
 import sys
 import urllib.error
 
+import httpx
+import pydantic
 import pytest
 
 import corgi
@@ -75,10 +77,33 @@ def test_attribute_that_json_would_change_cannot_be_read(value):
     error = urllib.error.URLError("no route")
     error.detail = value
     copy = replayed(error)
-    assert isinstance(copy, urllib.error.URLError)
+    assert type(copy) is urllib.error.URLError
     assert (str(copy), copy.reason) == (str(error), "no route")
     with pytest.raises(Refused, match="the attribute 'detail' of its URLError"):
-        hasattr(copy, "detail")
+        bool(copy.detail)
+
+
+def test_http_error_keeps_the_status_of_its_response():
+    response = httpx.Response(402, request=httpx.Request("POST", "http://bank.invalid"))
+    with pytest.raises(httpx.HTTPStatusError) as raised:
+        response.raise_for_status()
+    copy = replayed(raised.value)
+    assert (type(copy), str(copy), copy.response.status_code) == (httpx.HTTPStatusError, str(raised.value), 402)
+    with pytest.raises(Refused, match="the attribute 'response'"):
+        copy.response.json()
+
+
+def test_error_keeps_one_that_it_wraps():
+    assert type(replayed(urllib.error.URLError(TimeoutError("slow"))).reason) is TimeoutError
+
+
+def test_pydantics_error_can_be_caught():
+    with pytest.raises(pydantic.ValidationError) as raised:
+        pydantic.TypeAdapter(int).validate_python("one")
+    copy = replayed(raised.value)
+    assert (isinstance(copy, pydantic.ValidationError), str(copy)) == (True, str(raised.value))
+    with pytest.raises(Refused, match="the attribute 'errors'"):
+        copy.errors()
 
 
 def test_class_that_no_longer_exists_is_refused():

@@ -310,7 +310,7 @@ class BlockingContext:
         )
 
     def gather(self, *branches: Callable[[], R]) -> list[R]:
-        """Call each function in a thread of its own, and return their values, or raise the first exception."""
+        """Call each function in its own thread. When all end, return their values or raise the first error."""
         if (attempt := self._context._attempt) is not None:
             return self._run(attempt.threads.gather(branches))
         with concurrent.futures.ThreadPoolExecutor(max(len(branches), 1)) as pool:

@@ -9,14 +9,14 @@ from typing import Literal
 import msgspec
 
 from corgi.base import flows
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.flows import Cancellation, Entry, EntryKind
 from corgi.client.arguments import as_datetime
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 
 _OWN_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL)
 _NAMING = frozenset((*_OWN_STEPS, EntryKind.FAILED, EntryKind.FAILURE, EntryKind.SENT))
-_ORDERED = frozenset((*_OWN_STEPS, EntryKind.FAILED, EntryKind.CANCELLED))
+_ORDERED = frozenset((*_OWN_STEPS, EntryKind.FAILED))
 _RETRY_LIST = (EntryKind.FAILURE, EntryKind.PENDING)
 _CLOSING = frozenset((*_RETRY_LIST, EntryKind.CANCELLED, EntryKind.SET_ASIDE))
 _RECEIVED = "wait", "succeeded"
@@ -98,6 +98,8 @@ class Journal:
         self._values: dict[str, list[Entry]] = {}
         self._failures: dict[str, Entry] = {}  # the latest of each name
         self._cancelled: set[str] = set()
+        self._cancellations: dict[tuple[str, int], Entry] = {}  # by name and use, the first that is not void
+        self._passed: set[tuple[str, int]] = set()  # among those
 
     def add(self, entry: Entry) -> None:
         kind, name, position = entry.kind, entry.name, self.count
@@ -107,13 +109,13 @@ class Journal:
             self.arrivals += 1
         elif kind in _RETRY_LIST:
             self.last_failures[name] = entry
-        elif self.last_failures:
+        elif self.last_failures and kind != EntryKind.CANCELLED:
             self.last_failures = {}
         if kind in _NAMING and name not in self._generations:
             self.steps += 1
             self._generations[name] = 0
         if kind != EntryKind.STEP:
-            self._note(entry)
+            self._note(position, entry)
         if self._entries.setdefault((kind, name, entry.generation), entry) is entry:
             self.steps += max(entry.number - 1, 0) if kind == EntryKind.CALL and not entry.generation else 0
             if kind in _ORDERED:
@@ -123,7 +125,7 @@ class Journal:
         if kind == EntryKind.SENT or self._entries[kind, name, entry.generation] is entry:
             self._positions[id(entry)] = position
 
-    def _note(self, entry: Entry) -> None:
+    def _note(self, position: int, entry: Entry) -> None:
         kind, name = entry.kind, entry.name
         if kind in (EntryKind.WAIT, EntryKind.CALL):
             self._generations[name] = max(self._generations[name], entry.generation)
@@ -133,16 +135,32 @@ class Journal:
             self._values.setdefault(name, []).append(entry)
         elif kind in (EntryKind.FAILED, EntryKind.FAILURE):
             self._failures[name] = entry
-        elif kind == EntryKind.CANCELLED:
-            self._cancelled.add(name)
+        elif kind == EntryKind.CANCELLED and (name, entry.generation) not in self._passed:
+            self._note_cancellation(position, entry)
         if kind in _CLOSING:
             self.closed_waits.add(name)
+
+    def _note_cancellation(self, position: int, entry: Entry) -> None:
+        use = entry.name, entry.generation
+        if entry.number == Cancellation.VOID:
+            self._cancellations.pop(use, None)
+            self._cancelled.discard(entry.name)
+        elif self._cancellations.setdefault(use, entry) is entry:
+            self.own.append((position, entry))
+            self._cancelled.add(entry.name)
+        if entry.number == Cancellation.PASSED:
+            self._passed.add(use)
+
+    def cancellation(self, name: str, use: int) -> Entry | None:
+        return self._cancellations.get((name, use))
 
     def get(self, kind: EntryKind, name: str, generation: int = 0) -> Entry | None:
         return self._entries.get((kind, name, generation))
 
-    def has(self, entry: Entry) -> bool:
-        return (entry.kind, entry.name, entry.generation) in self._entries
+    def is_passed(self, fact: Entry) -> bool:
+        """Return whether the function has gone past the failure or the cancellation that this entry is about."""
+        key = fact.name, fact.generation
+        return key in self._passed if fact.kind == EntryKind.CANCELLED else (fact.kind, *key) in self._entries
 
     def has_step(self, name: str) -> bool:
         return name in self._generations

@@ -64,6 +64,7 @@ def _with_waits(head: Head, entries: Sequence[Entry], now_ms: int) -> Head:
     for entry in entries:
         kind, name = entry.kind, flows.digest_of_name(entry.name)
         is_repeated = kind == EntryKind.PENDING or (kind == EntryKind.FAILURE and entry.state == flows.STORED)
+        is_repeated |= kind == EntryKind.CANCELLED and entry.number == flows.Cancellation.VOID
         if kind == EntryKind.SET_ASIDE:
             sent = tuple([digest for digest in sent if digest != entry.value])
         elif is_repeated or (kind == EntryKind.WAIT and entry.number < 0):

@@ -17,6 +17,7 @@ from corgi.base.job_results import supplement_in
 from corgi.client.messages import Message
 
 FIELD_BYTES_MAX = 8192  # more are the keys of dictionaries
+_JSON = msgspec.json.Decoder()
 _FIELDS = msgspec.msgpack.Decoder(frozenset[str])
 
 
@@ -44,7 +45,7 @@ def stored_positions(jobs: Sequence[Message[bytes]], first: Entry) -> list[int] 
 
 
 def _document(value: bytes) -> Any:
-    return decode_or_none(msgspec.json.decode, value) if value[:1] in (b"{", b"[") else None
+    return decode_or_none(_JSON.decode, value) if value[:1] in (b"{", b"[") else None
 
 
 def _names_in(document: Any) -> Iterator[str]:

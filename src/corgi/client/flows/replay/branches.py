@@ -58,7 +58,8 @@ class Branches:
         live: The branches that are known from their start to their end.
         tasks: The tasks among them.
         changed: Called whenever one of them has run.
-        returned: Called with each one that has ended without an exception.
+        ended: Called with each one that has seen setbacks and ends, and with whether it has returned.
+        resumed: If set, it is called with each one that is about to continue.
     """
 
     def __init__(self) -> None:
@@ -66,7 +67,8 @@ class Branches:
         self.live: dict[Branch, None] = {}
         self.tasks: set[asyncio.Future[Any]] = set()
         self.changed: Callable[[], None] = _nothing
-        self.returned: Callable[[Branch], None] = _nothing
+        self.ended: Callable[[Branch, bool], None] = _nothing
+        self.resumed: Callable[[Branch], None] | None = None
         self._foreign: dict[object, tuple[Branch, Callable[[], bool]]] = {}
 
     @property
@@ -94,13 +96,14 @@ class Branches:
     def end(self, branch: Branch, *, has_returned: bool) -> None:
         self.live.pop(branch, None)
         self.tasks.discard(branch.task)
+        if branch.seen:
+            self.ended(branch, has_returned)
         branch.coroutine = branch.task = branch.awaited = None
-        if has_returned and branch.seen:
-            self.returned(branch)
         self.changed()
 
     def close(self) -> None:
-        self.changed = self.returned = _nothing
+        self.changed = self.ended = _nothing
+        self.resumed = self.root.task = None
 
 
 class Watched(Coroutine[Any, Any, Any]):
@@ -133,6 +136,8 @@ class Watched(Coroutine[Any, Any, Any]):
     def _resume(self, resume: Callable[[Any], Any], argument: object) -> Any:
         branch, outer = self._branch, _running.branch
         _running.branch = branch
+        if branch.owner.resumed is not None:
+            branch.owner.resumed(branch)
         try:
             branch.awaited = awaited = resume(argument)
         except BaseException as ending:

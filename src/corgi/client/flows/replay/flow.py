@@ -13,9 +13,11 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
 
+from msgspec.structs import replace
+
 from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
@@ -29,7 +31,9 @@ from corgi.client.flows.requests import step_name
 from corgi.client.values.supplements import supplemented
 
 T = TypeVar("T")
+Seal = Callable[[], Awaitable[None]]
 ENTRIES_PER_UPDATE = 100
+NOTE_AFTER_S = 0.02  # most cancellations are gone past by then, or have failed the attempt
 _CAN_FAIL_LATER = (EntryKind.CALL, EntryKind.WAIT)
 _MISUSES = ("invalid-argument", "codec", "record-too-large")
 
@@ -101,8 +105,9 @@ class Flow:
         self._running = 0
         self._drained: asyncio.Future[None] | None = None
         self._passing: asyncio.Task[None] | None = None
+        self._noting: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        branches.changed, branches.returned = self.turns.changed, self._setbacks.note_return
+        branches.changed, branches.ended, branches.root.task = self.turns.changed, self._setbacks.note_end, task
 
     @property
     def is_loaded(self) -> bool:
@@ -130,9 +135,9 @@ class Flow:
             self._unreceived.pop(name, None)
         except asyncio.CancelledError:
             if not self._is_over():
-                fact = Entry(EntryKind.CANCELLED, name, generation=operation.use, state=operation.state)
+                fact = Entry(EntryKind.CANCELLED, name, None, Cancellation.PASSED, "", operation.use, operation.state)
                 self._add_setback(operation, fact)
-                self._loop.call_soon(self._pass_unprompted)
+                self._noting = self._noting or self._loop.call_later(NOTE_AFTER_S, self._note_cancellations)
             raise
         except CorgiError as error:
             if operation.setback is None or operation.setback.error is not error:
@@ -143,6 +148,8 @@ class Flow:
             self._running -= 1
             self.turns.active -= 1
             self.turns.changed()
+            if self._attempt.is_lent and not self.turns.has_parked:  # its last wait was cancelled
+                self._idleness.has_slot()
             if self._drained is not None and not (self._running or self._drained.done()):
                 self._drained.set_result(None)
 
@@ -172,8 +179,8 @@ class Flow:
     async def reach(self, operation: Operation, generation: int) -> None:
         """Note an operation's try. One that the function has cancelled before waits until it does so again."""
         operation.generation = generation
-        if self.journal.get(EntryKind.CANCELLED, operation.name, operation.use) is not None:
-            await self.turns.await_cancellation(operation.branch, operation.name, operation.use)
+        if (cancellation := self.journal.cancellation(operation.name, operation.use)) is not None:
+            await self.turns.await_cancellation(operation.branch, cancellation)
 
     async def start(self, operation: Operation, due_ms: float = inf) -> None:
         """Return when an operation may have an effect. What the function has gone past is stored by then."""
@@ -206,7 +213,7 @@ class Flow:
         error: Exception | None,
         *,
         is_final: bool = True,
-        seal: Callable[[], Awaitable[None]] | None = None,
+        seal: Seal | None = None,
     ) -> None:
         """Note the stored failure that an operation is about to raise, or without ``error`` to return."""
         self._unreceived.pop(operation.name, None)
@@ -242,6 +249,8 @@ class Flow:
 
     def _is_reached(self, entry: Entry) -> bool:
         """Return whether the function has begun the use of a name that has stored this entry."""
+        if entry.kind == EntryKind.CANCELLED and self.journal.cancellation(entry.name, entry.generation) is not entry:
+            return True  # it is void
         operation = self._latest.get(entry.name)
         if operation is None or operation.generation < 0:
             return False
@@ -258,7 +267,7 @@ class Flow:
 
     def _add_setback(self, operation: Operation, fact: Entry | None, error: Exception | None = None) -> Setback:
         operation.setback = setback = Setback(operation.name, operation.kind, max(operation.generation, 0), fact, error)
-        setback.is_past = fact is not None and self.journal.has(fact)
+        setback.is_past = fact is not None and self.journal.is_passed(fact)
         self._setbacks.add(setback, operation.branch)
         return setback
 
@@ -274,18 +283,31 @@ class Flow:
 
     def _pass(self, setbacks: list[Setback]) -> None:
         if passed := [one for one in setbacks if one.fact is not None]:
-            self._passing = self.spawn(self._store_facts(self._passing, passed))
+            self._store_later([cast("Entry", one.fact) for one in passed], [one.seal for one in passed if one.seal])
 
-    async def _store_facts(self, earlier: asyncio.Task[None] | None, setbacks: list[Setback]) -> None:
+    def _note_cancellations(self) -> None:
+        self._noting = None
+        facts = [cast("Entry", one.fact) for one in self._setbacks.cancellations()]
+        new = [fact for fact in facts if not self._is_noted(fact)]
+        if new and not self._is_over():
+            self._store_later([replace(fact, number=Cancellation.SEEN) for fact in new], [])
+
+    def _is_noted(self, cancellation: Entry) -> bool:
+        return self.journal.cancellation(cancellation.name, cancellation.generation) is not None
+
+    def _store_later(self, facts: list[Entry], seals: list[Seal]) -> None:
+        self._passing = self.spawn(self._store(self._passing, facts, seals))
+
+    async def _store(self, earlier: asyncio.Task[None] | None, facts: list[Entry], seals: list[Seal]) -> None:
         await (earlier or self.load())
         if not self.journal.format:
             # Until level 11: the journal cannot have these facts, so only an attempt that stays keeps to its path.
-            self.has_unstored_facts |= any(one.is_cancellation for one in setbacks)
+            self.has_unstored_facts |= any(fact.kind == EntryKind.CANCELLED for fact in facts)
             await self.update()
             return
-        for seal in filter(None, [one.seal for one in setbacks]):
+        for seal in seals:
             await seal()
-        await self._append([one.fact for one in setbacks if one.fact is not None])
+        await self._append(facts)
 
     async def facts_stored(self) -> None:
         if self._passing is not None and not self._passing.done():
@@ -293,12 +315,10 @@ class Flow:
 
     async def store_decisions(self) -> None:
         """Store what the leader and the children must know before the flow waits."""
-        self._pass_unprompted()
         await self.facts_stored()
-
-    def _pass_unprompted(self) -> None:
-        if not self._is_over():
-            self._pass(self._setbacks.passed_unprompted())
+        self._note_cancellations()
+        self._pass(self._setbacks.passed_by_waiting())
+        await self.facts_stored()
 
     # Requests
 
@@ -381,9 +401,10 @@ class Flow:
         if self.is_loaded:
             repeated = self._setbacks.repeated_after(error)
             self._pass(self._setbacks.passed_by_ending(repeated))
-            entries = [retry_entry(one, self.journal.run) for one in repeated]
             with suppress(CorgiError):  # the attempt's own error matters more
                 await self.facts_stored()
+                entries = [retry_entry(one, self.journal.run) for one in repeated]
+                entries = [one for one in entries if one.kind != EntryKind.CANCELLED or self._is_noted(one)]
                 await self._append([*entries, *self._unreceived_entries(is_letter=is_final or is_last())])
         return is_final
 
@@ -405,6 +426,8 @@ class Flow:
         self._setbacks.clear()
         self._branches.close()
         self._task = None
+        if self._noting is not None:
+            self._noting.cancel()
         for task in self._tasks:
             task.cancel()
         if is_postponed:

@@ -1,19 +1,25 @@
 """The failures and cancellations that a function has received, and which of them a retry repeats.
 
-The function *goes past* one when the branch that has received it, or an ancestor, begins another operation. From then
-on it is a fact: every replay repeats it, and no retry runs its operation again.
+The function *goes past* one when a branch that has seen it begins another operation: the one that has received it, an
+ancestor, or one that has awaited either. From then on it is a fact: every replay repeats it, and no retry runs its
+operation again.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
 
 from corgi.base import flows
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.flows.replay.branches import Branch
 from corgi.client.flows.replay.errors import FinalError, leaves
+from corgi.client.flows.replay.shapes import is_unretrieved, joined_by
 
 
 @dataclass(slots=True, eq=False)
@@ -28,6 +34,7 @@ class Setback:
         seal: Keeps the failed children of a call from running again.
         operations: The number of operations that had begun when it was received.
         cause: The failure in whose turn a cancellation has happened, as in a task group.
+        carrier: The task that has last ended with an exception after it had seen this.
         is_caught: Whether a branch that has seen it has returned since.
     """
 
@@ -40,6 +47,7 @@ class Setback:
     seal: Callable[[], Awaitable[None]] | None = None
     operations: int = 0
     cause: Setback | None = None
+    carrier: asyncio.Future[Any] | None = None
     is_caught: bool = False
     is_past: bool = False
 
@@ -60,11 +68,12 @@ class Setbacks:
         self._operations = 0
         self._all: list[Setback] = []
         self._open: dict[str, Setback] = {}  # by name, those that the function has not gone past
+        self._seen_by: dict[object, list[Setback]] = {}  # by the tasks that have ended
 
     def add(self, setback: Setback, branch: Branch) -> None:
         """A task group cancels its tasks because one has failed, so going past either goes past both."""
         setback.operations = self._operations
-        setback.is_caught = setback.error is None
+        setback.is_caught = setback.error is None and not setback.is_cancellation
         self._all.append(setback)
         if not setback.is_past:
             self._open[setback.name] = setback
@@ -75,30 +84,36 @@ class Setbacks:
         if setback.error is not None:
             self.latest = setback
 
-    def note_return(self, branch: Branch) -> None:
+    def note_end(self, branch: Branch, has_returned: bool) -> None:
         for setback in branch.seen:
-            setback.is_caught = True
+            setback.is_caught |= has_returned
+            if not (has_returned or setback.is_cancellation):
+                setback.carrier = branch.task
+        if branch.task is not None and (seen := [one for one in branch.seen if not one.is_past]):
+            self._seen_by[branch.task] = seen
+            branch.owner.resumed = self._note_join
+
+    def _note_join(self, branch: Branch) -> None:
+        if seen := [one for task in joined_by(branch.awaited) for one in self._seen_by.get(task, ())]:
+            for one in branch.with_ancestors():
+                one.seen = list(dict.fromkeys([*one.seen, *seen]))
 
     def passed_by(self, branch: Branch, name: str) -> list[Setback]:
         """Return what a branch goes past by beginning an operation with this name."""
         self._operations += 1
         if not self._open:
             return []
-        seen, branch.seen = branch.seen, []
+        seen = [one for one in branch.seen if one.carrier is None or not is_unretrieved(one.carrier)]
+        branch.seen = [one for one in branch.seen if one.carrier is not None and is_unretrieved(one.carrier)]
         return self._pass([*seen, self._open[name]] if name in self._open else seen)
 
-    def passed_unprompted(self) -> list[Setback]:
-        """Return what is settled without another operation: cancellations, and the calls that were caught.
+    def cancellations(self) -> list[Setback]:
+        """Return those that the function has not gone past."""
+        return [one for one in self._open.values() if one.is_cancellation]
 
-        A cancellation is not settled while a retry may repeat its cause.
-        """
-
-        def is_settled(one: Setback) -> bool:
-            if one.is_cancellation:
-                return one.cause is None or one.cause.is_past or one.cause.is_caught
-            return one.is_caught and one.seal is not None
-
-        return self._pass(list(filter(is_settled, self._open.values())))
+    def passed_by_waiting(self) -> list[Setback]:
+        """Return the calls whose failures a branch has caught before it has returned."""
+        return self._pass([one for one in self._open.values() if one.is_caught and one.seal is not None])
 
     def passed_by_ending(self, repeated: list[Setback]) -> list[Setback]:
         """Return the calls with failed children that no retry repeats."""
@@ -107,10 +122,12 @@ class Setbacks:
     def repeated_after(self, error: BaseException) -> list[Setback]:
         """Return the failures that a retry repeats: those that have escaped, or that no code has dealt with.
 
+        So it is with cancellations, such as those of a timeout whose error has escaped.
+
         A function that catches a step's failure, and raises an error of its own, fails because of that step too.
         """
         behind = {id(one) for one in _causes(error, set())}
-        failures = [one for one in self._open.values() if one.error is not None]
+        failures = [one for one in self._open.values() if one.error is not None or one.is_cancellation]
         is_own_error = not any(id(one.error) in behind for one in self._all)
 
         def is_repeated(one: Setback) -> bool:
@@ -131,7 +148,8 @@ class Setbacks:
     def clear(self) -> None:
         """Free the exceptions, whose tracebacks refer to the function's frames."""
         for setback in self._all:
-            setback.error = setback.seal = None
+            setback.error = setback.seal = setback.carrier = None
+        self._seen_by.clear()
 
     def _pass(self, setbacks: list[Setback]) -> list[Setback]:
         passed = [one for one in dict.fromkeys(setbacks) if not one.is_past]
@@ -144,6 +162,8 @@ class Setbacks:
 
 def retry_entry(setback: Setback, run: int) -> Entry:
     """Return the FAILURE by which a retry repeats an operation. A call or a wait starts again only in a later run."""
+    if setback.fact is not None and setback.is_cancellation:
+        return replace(setback.fact, number=Cancellation.VOID)
     state = flows.STORED if setback.fact is not None and setback.kind != EntryKind.STEP else ""
     text = "" if setback.error is None else error_text(setback.error)[: flows.TEXT_CHARACTERS_MAX]
     return Entry(EntryKind.FAILURE, setback.name, None, run, text, setback.generation, state)

@@ -11,42 +11,51 @@ import sys
 import threading
 from collections.abc import Callable
 from enum import IntEnum
-from types import CoroutineType, FrameType, MethodType
-from typing import Any, NamedTuple
+from types import CoroutineType, FrameType, FunctionType, MethodType, ModuleType
+from typing import Any
 
 from corgi.client.flows.replay.branches import Branch, Branches
 
 Work = tuple[object, Callable[[], bool]]
+SEARCHED_MAX = 200  # objects, in the search of a context manager for timers
+_TIMERS = ("Timeout", "CancelScope", "TimerHandle")
+_OPAQUE = (type, ModuleType, FunctionType, asyncio.Future, asyncio.AbstractEventLoop)
 
 
 class Shape(IntEnum):
     """What can make a branch continue. Each includes the causes before it."""
 
     PARKED = 0  # only the flow, or the end of other branches
-    TIMED = 1  # also an ``asyncio.timeout``
-    BLOCKED = 2  # also a lock, an event or a queue
+    TIMED = 1  # also an ``asyncio.timeout``, which would cancel operations
+    LOCKED = 2  # also a lock or a semaphore
     BUSY = 3  # anything
 
 
-class Shapes(NamedTuple):
-    """The most independent shape among some branches. Unless that is BUSY, ``timeouts`` has all that are running."""
-
-    worst: Shape
-    timeouts: list[asyncio.Timeout]
-
-
-def shapes_of(branches: Branches) -> Shapes:
-    if branches.has_foreign_threads:
-        return Shapes(Shape.BUSY, [])
-    worst = Shape.PARKED
-    timeouts: list[asyncio.Timeout] = []
+def shape_of(branches: Branches) -> Shape:
+    """Return the most independent shape of any branch."""
+    worst = Shape.BUSY if branches.has_foreign_threads else Shape.PARKED
     for branch in branches.live:
-        chain = _awaiting(branch.coroutine)
-        worst = max(worst, _shape(branch, chain[-1].cr_frame if chain else None))
         if worst is Shape.BUSY:
             break
-        timeouts += [timeout for coroutine in chain for timeout in _timeouts_in(coroutine)]
-    return Shapes(max(worst, Shape.TIMED) if timeouts else worst, timeouts)
+        worst = max(worst, _shape(branch))
+    return worst
+
+
+def timeouts_of(branch: Branch) -> list[asyncio.Timeout]:
+    """Return the running timeouts that a branch is inside."""
+    return [timer for timer in _timers(branch) if type(timer) is asyncio.Timeout]
+
+
+def is_unretrieved(task: asyncio.Future[Any]) -> bool:
+    """Return whether a task has ended with an exception that no code has asked for."""
+    return not task.done() or task._log_traceback
+
+
+def joined_by(awaited: Any) -> list[Any]:
+    """Return the futures whose outcomes an awaited one passes on."""
+    if type(awaited).__name__ == "_GatheringFuture":
+        return [future for child in awaited._children for future in joined_by(child)]
+    return [awaited]
 
 
 def work_of_thread() -> Work:
@@ -60,28 +69,29 @@ def work_of_thread() -> Work:
     return threading.current_thread(), threading.current_thread().is_alive
 
 
-def _shape(branch: Branch, frame: FrameType | None) -> Shape:
-    if branch.is_parked or _is_join(branch.awaited, branch.owner):
-        return Shape.PARKED
-    if frame is None:
+def _shape(branch: Branch) -> Shape:
+    timers, chain = _timers(branch), _awaiting(branch.coroutine)
+    if not all(type(timer) is asyncio.Timeout for timer in timers):
+        return Shape.BUSY
+    joining = Shape.TIMED if timers else Shape.PARKED
+    if branch.is_parked or _are_branches([branch.awaited], branch.owner):
+        return joining
+    if not chain or (frame := chain[-1].cr_frame) is None:
         return Shape.BUSY
     module, name = _place(frame)
-    if module in ("asyncio.locks", "asyncio.queues"):
-        return Shape.BLOCKED
-    if (module, name) == ("asyncio.tasks", "_wait") and frame.f_locals["timeout"] is None:
-        joined = frame.f_locals["fs"]
-    elif module == "asyncio.taskgroups":
-        joined = frame.f_locals["self"]._tasks
-    else:
+    if module == "asyncio.taskgroups" and _are_branches(frame.f_locals["self"]._tasks, branch.owner):
+        return joining
+    if timers:  # it would end the wait of this branch without cancelling an operation
         return Shape.BUSY
-    return Shape.PARKED if all(one.done() or _is_join(one, branch.owner) for one in joined) else Shape.BUSY
+    if (module, name) == ("asyncio.tasks", "_wait") and frame.f_locals["timeout"] is None:
+        return Shape.PARKED if _are_branches(frame.f_locals["fs"], branch.owner) else Shape.BUSY
+    return Shape.LOCKED if module == "asyncio.locks" and name.endswith(".acquire") else Shape.BUSY
 
 
-def _is_join(awaited: Any, branches: Branches) -> bool:
-    """Return whether a future can end only with other branches."""
-    if type(awaited).__name__ == "_GatheringFuture":
-        return not awaited.done() and all(one.done() or _is_join(one, branches) for one in awaited._children)
-    return awaited in branches.tasks
+def _are_branches(futures: Any, branches: Branches) -> bool:
+    """Return whether some of these futures are unfinished, and all of those can end only with other branches."""
+    joined = [one for future in futures for one in joined_by(future) if not (asyncio.isfuture(one) and one.done())]
+    return bool(joined) and all(one in branches.tasks for one in joined)
 
 
 def _awaiting(coroutine: object) -> list[CoroutineType[Any, Any, Any]]:
@@ -93,10 +103,39 @@ def _awaiting(coroutine: object) -> list[CoroutineType[Any, Any, Any]]:
     return chain
 
 
-def _timeouts_in(coroutine: CoroutineType[Any, Any, Any]) -> set[asyncio.Timeout]:
-    """Return the timeouts that a coroutine is inside. Its stack has them, or their ``__aexit__`` methods."""
-    held = [one.__self__ if type(one) is MethodType else one for one in gc.get_referents(coroutine)]
-    return {one for one in held if type(one) is asyncio.Timeout and getattr(one, "_timeout_handler", True) is not None}
+def _timers(branch: Branch) -> list[Any]:
+    """Return the timers in a branch's context managers. A coroutine's stack has those, or their exit methods."""
+    found: dict[int, Any] = {}
+    for coroutine in _awaiting(branch.coroutine):
+        if coroutine.cr_frame is not None and _place(coroutine.cr_frame)[0].startswith("corgi."):
+            break
+        for held in gc.get_referents(coroutine):
+            manager = held.__self__ if type(held) is MethodType else held
+            if hasattr(type(manager), "__aexit__") or hasattr(type(manager), "__exit__"):
+                found |= {id(timer): timer for timer in _timers_in(manager)}
+    return [timer for timer in found.values() if _is_running(timer, branch)]
+
+
+def _timers_in(manager: object) -> list[object]:
+    found, queue = [], [manager]
+    for one in queue:
+        if type(one).__name__ in _TIMERS:
+            found.append(one)
+        elif len(queue) < SEARCHED_MAX and not (issubclass(type(one), _OPAQUE) or _is_ours(type(one))):
+            queue += filter(gc.is_tracked, gc.get_referents(one)[:SEARCHED_MAX])
+    return found
+
+
+def _is_running(timer: Any, branch: Branch) -> bool:
+    if type(timer) is asyncio.Timeout:
+        return timer._task is branch.task and timer._timeout_handler is not None  # type: ignore[attr-defined]
+    if type(timer).__name__ == "TimerHandle":
+        return not timer.cancelled()
+    return hasattr(timer, "__exit__")  # another library's ``Timeout`` may be only a setting
+
+
+def _is_ours(class_: type) -> bool:
+    return str(class_.__module__).startswith("corgi.")
 
 
 def _place(frame: FrameType) -> tuple[str, str]:

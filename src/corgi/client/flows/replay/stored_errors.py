@@ -1,6 +1,7 @@
 """The exception of a failed step as JSON, and the one that a replay raises in its place.
 
-That has the same class, text and JSON attributes. No constructor runs, and no module is imported.
+That has the same class, text and JSON attributes. No constructor runs, and no module is imported. An attribute that is
+another object is replaced by a ``_Lost``. If the text depends on one, the exception is of a subclass.
 """
 
 from __future__ import annotations
@@ -17,21 +18,59 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.client.consume.retry_policy import error_text
 
 VALUE_BYTES_MAX = 16_384  # of a text or an attribute
+PART_BYTES_MAX = 200  # of an attribute of an attribute
 ERROR_BYTES_MAX = 262_144
-DEPTH_MAX = 4  # of causes and groups
+DEPTH_MAX = 4  # of exceptions within exceptions
 Refuse = Callable[[str], NoReturn]
+_DECODER = msgspec.json.Decoder()
+_USES = (
+    "bool", "str", "format", "bytes", "int", "float", "index", "len", "iter", "contains", "getitem", "call", "hash",
+    "eq", "ne", "lt", "le", "gt", "ge", "add", "radd", "sub", "rsub", "mul", "rmul",
+)  # fmt: skip
 
 
 class _Stored(msgspec.Struct, omit_defaults=True):
-    """``classes`` has the module and the name of its class and of each base. ``lost`` names the other attributes."""
+    """One exception.
+
+    Attributes:
+        classes: The module and the name of its class, and of each base.
+        arguments: Its ``args``, with None for those that are not JSON. ``lost`` and ``errors`` have their positions.
+        lost: The attributes that are not JSON, each with those of its own that are.
+        errors: The attributes that are exceptions, and its ``__cause__``.
+    """
 
     classes: list[tuple[str, str]]
     text: str
     arguments: list[Any] = []
     attributes: dict[str, Any] = {}
-    lost: list[str] = []
+    lost: dict[str, dict[str, Any]] = {}
+    errors: dict[str, _Stored] = {}
     members: list[_Stored] = []
-    cause: _Stored | None = None
+
+
+_STORED = msgspec.json.Decoder(_Stored)
+
+
+class _Lost:
+    """It has an object's short JSON attributes, such as the status of a response. Any other use is refused."""
+
+    def __init__(self, attributes: dict[str, Any], refuse: Callable[[], NoReturn]) -> None:
+        object.__setattr__(self, "_parts", (attributes, refuse))
+
+    def __getattribute__(self, name: str) -> Any:
+        attributes, refuse = object.__getattribute__(self, "_parts")
+        return attributes[name] if name in attributes else refuse()
+
+    def __repr__(self) -> str:
+        return "<not stored>"
+
+
+for _use in _USES:
+    setattr(_Lost, f"__{_use}__", lambda lost, *_: object.__getattribute__(lost, "_parts")[1]())
+
+
+class _Unknown(Exception):
+    """Something that cannot be restored, before the function has the exception."""
 
 
 def encode_error(error: Exception) -> bytes:
@@ -41,36 +80,46 @@ def encode_error(error: Exception) -> bytes:
 
 def decode_error(value: bytes, refuse: Refuse) -> BaseException:
     """``refuse`` is called with the description of what cannot be restored, at once or when the function reads it."""
-    return _restored(msgspec.json.decode(value, type=_Stored), refuse)
+    is_restored = False
+
+    def refuse_later(subject: str) -> NoReturn:
+        if is_restored:
+            refuse(subject)
+        raise _Unknown(subject)
+
+    try:
+        error = _restored(_STORED.decode(value), refuse_later)
+    except _Unknown as unknown:
+        refuse(str(unknown))
+    is_restored = True
+    return error
 
 
 def _stored(error: BaseException, depth: int) -> _Stored:
     classes = [(one.__module__, one.__qualname__) for one in type(error).__mro__ if issubclass(one, BaseException)]
     text = error_text(error).removeprefix(type(error).__name__).removeprefix(": ")
     stored = _Stored(classes, text[:VALUE_BYTES_MAX])
-    values = dict(_attributes(error))
-    if isinstance(error, CorgiError):
-        del values["kind"]  # it follows from the code
+    arguments = error.args
     if isinstance(error, BaseExceptionGroup):
         stored.members = [_stored(member, depth - 1) for member in error.exceptions] if depth else []
-        stored.arguments = [_cut(error.message)]
-    elif _is_json(list(error.args)):
-        stored.arguments = list(error.args)
-    else:
-        stored.lost.append("args")
+        arguments = (error.message,)
+    values = {str(position): value for position, value in enumerate(arguments)} | dict(_attributes(error))
     for name, value in values.items():
-        if depth and _is_json(value):
+        if depth and _is_json(value, VALUE_BYTES_MAX):
             stored.attributes[name] = value
+        elif depth and isinstance(value, BaseException):
+            stored.errors[name] = _stored(value, depth - 1)
         else:
-            stored.lost.append(name)
+            stored.lost[name] = _parts_of(value) if depth else {}
+    stored.arguments = [stored.attributes.pop(str(position), None) for position in range(len(arguments))]
     if error.__cause__ is not None and depth:
-        stored.cause = _stored(error.__cause__, depth - 1)
+        stored.errors["__cause__"] = _stored(error.__cause__, depth - 1)
     return stored
 
 
 def _attributes(error: BaseException) -> Iterator[tuple[str, Any]]:
-    """Yield those in its dictionary and its slots."""
-    yield from vars(error).items()
+    """Yield those in its dictionary and its slots. The ``kind`` of a CorgiError follows from its code."""
+    yield from [item for item in vars(error).items() if item[0] != "kind" or not isinstance(error, CorgiError)]
     for class_ in type(error).__mro__:
         for name, slot in vars(class_).items():
             if isinstance(slot, MemberDescriptorType) and class_ is not BaseExceptionGroup and name[:2] != "__":
@@ -79,45 +128,69 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, Any]]:
                         yield name, value
 
 
-def _is_json(value: object) -> bool:
+def _parts_of(value: object) -> dict[str, Any]:
+    parts = {} if type(value) is _Lost else dict(getattr(value, "__dict__", {}))
+    return {name: part for name, part in parts.items() if name[:1] != "_" and _is_json(part, PART_BYTES_MAX)}
+
+
+def _is_json(value: object, bytes_max: int) -> bool:
     """Return whether JSON has this value with exactly its types, and it is small."""
+    if type(value) not in (type(None), bool, int, float, str, list, dict):
+        return False
     try:
         encoded = msgspec.json.encode(value)
-        return len(encoded) <= VALUE_BYTES_MAX and repr(msgspec.json.decode(encoded)) == repr(value)
+        return len(encoded) <= bytes_max and repr(_DECODER.decode(encoded)) == repr(value)
     except Exception:  # noqa: BLE001 - it may run the application's code
         return False
 
 
-def _cut(text: str) -> str:
-    return text.encode(errors="backslashreplace").decode()[:VALUE_BYTES_MAX]
-
-
 def _restored(stored: _Stored, refuse: Refuse) -> BaseException:
     class_ = _class_of(stored.classes, refuse)
-    arguments = stored.arguments + ([[_restored(one, refuse) for one in stored.members]] if stored.members else [])
 
-    def lost(name: str) -> property:
-        return property(lambda _: refuse(f"the attribute {name!r} of its {class_.__name__}, which is not JSON"))
+    def refusal(name: str) -> Callable[..., NoReturn]:
+        return lambda *_: refuse(f"the attribute {name!r} of its {class_.__name__}, which is not JSON")
 
+    values = stored.attributes | {name: _Lost(parts, refusal(name)) for name, parts in stored.lost.items()}
+    for name, inner in stored.errors.items():
+        try:
+            values[name] = _restored(inner, refuse)
+        except _Unknown:
+            values[name] = None if name == "__cause__" else _Lost({}, refusal(name))
+    arguments = [values.pop(str(position), value) for position, value in enumerate(stored.arguments)]
+    arguments += [[_restored(member, refuse) for member in stored.members]] if stored.members else []
+    with suppress(TypeError, ValueError, AttributeError):
+        error = _instance(class_, arguments, values)
+        if error_text(error) == f"{class_.__name__}: {stored.text}".removesuffix(": "):
+            return error
+    native = {name: property(refusal(name)) for name in _native_names(class_)}
+    members = native | {name: values[name] for name in native.keys() & values} | {"__str__": lambda _: stored.text}
     try:
-        error = None if stored.lost else _instance(class_, arguments, stored)
-        if error is None or error_text(error) != f"{class_.__name__}: {stored.text}".removesuffix(": "):
-            overrides = {"__str__": lambda _: stored.text} | {name: lost(name) for name in stored.lost}
-            error = _instance(_subclass(stored.classes[0], (class_,), overrides), arguments, stored)
+        subclass = _subclass(stored.classes[0], (class_,), members)
+        return _instance(subclass, arguments, {name: value for name, value in values.items() if name not in native})
     except (TypeError, ValueError, AttributeError):
         refuse(f"its {class_.__name__}, which only its own library can create")
-    if stored.cause is not None:
-        with suppress(AttributeError):  # a cause is only for the traceback
-            error.__cause__ = _restored(stored.cause, _skip)
-    return error
 
 
-def _instance(class_: type[BaseException], arguments: list[Any], stored: _Stored) -> BaseException:
-    builtin: Any = next(one for one in class_.__mro__ if one.__module__ == "builtins")
-    error: BaseException = builtin.__new__(class_, *arguments)
+def _native_names(class_: type) -> list[str]:
+    """Return the public members that an extension module gives a class. They read what no replay can set."""
+    bases = [one for one in class_.__mro__ if one.__module__ != "builtins"]
+    names = [name for base in bases for name, member in vars(base).items() if hasattr(member, "__objclass__")]
+    return [name for name in names if name[0] != "_" and name != "from_exception_data"]
+
+
+def _instance(class_: Any, arguments: list[Any], values: dict[str, Any]) -> BaseException:
+    error: BaseException
+    if hasattr(class_, "from_exception_data"):  # Pydantic's ValidationError has no other constructor
+        error = class_.from_exception_data("", [])
+    else:
+        creators = [vars(one).get("__new__") for one in class_.__mro__]
+        create = next(one for one in creators if one is not None and not isinstance(one, staticmethod))
+        error = create(class_, *arguments)
     BaseException.__init__(error, *arguments)
-    for name, value in stored.attributes.items():
+    for name, value in values.items():
         object.__setattr__(error, name, value)
+    if hasattr(class_, "__getattr__"):  # a traceback asks for this
+        vars(error).setdefault("__notes__", [])
     if isinstance(error, CorgiError):
         error.kind = BY_CODE[error.code]
     return error
@@ -152,7 +225,3 @@ def _subclass(like: tuple[str, str], bases: tuple[type, ...], members: dict[str,
     module, name = like
     members = members | {"__module__": module, "__qualname__": name, "_is_restored": True}
     return type(name.rpartition(".")[2], bases, members)
-
-
-def _skip(_: str) -> NoReturn:
-    raise AttributeError

@@ -118,29 +118,27 @@ class Threads:
         return value
 
     async def gather(self, works: Sequence[Callable[[], T]]) -> list[T]:
-        """Run each function as a branch in a thread of its own. Raise the first error, as ``asyncio.gather`` does."""
+        """Run each function as a branch in its own thread. Threads have no order, so positions decide the error."""
         branches, parent = self._branches, self._branches.current()
         pool = handler_pool(max(len(works), 1), "corgi-branch")
-        values: list[Any] = [None] * len(works)
-        ended: asyncio.Future[Outcome] = self._loop.create_future()
-        left = set(range(len(works)))
+        running = {branches.begin(Branch(branches, parent)): work for work in works}
 
         def run(branch: Branch, work: Callable[[], T]) -> Outcome:
             self.adopt(branch)
             return Outcome.of(future_safe(work))
 
-        def end(position: int, branch: Branch, future: asyncio.Future[Outcome]) -> None:
-            values[position], error = future.result()
-            left.remove(position)
-            if (error is not None or not left) and not ended.done():
-                parent.is_parked = False
-                ended.set_result(Outcome(values, error))
-            branches.end(branch, has_returned=error is None)
+        def end(branch: Branch, future: asyncio.Future[Outcome]) -> None:
+            del running[branch]
+            parent.is_parked = bool(running)
+            branches.end(branch, has_returned=not future.cancelled() and future.result().error is None)
 
-        for position, work in enumerate(works):
-            branch = branches.begin(Branch(branches, parent))
-            future = asyncio.wrap_future(pool.submit(copy_context().run, run, branch, work))
-            future.add_done_callback(partial(end, position, branch))
+        futures = []
+        for branch, work in running.items():
+            futures.append(asyncio.wrap_future(pool.submit(copy_context().run, run, branch, work)))
+            futures[-1].add_done_callback(partial(end, branch))
         pool.shutdown(wait=False)
-        parent.is_parked = bool(works)
-        return (await ended).unwrapped() if works else []
+        parent.is_parked = bool(running)
+        outcomes = await asyncio.gather(*futures)
+        if any(isinstance(outcome.error, Interrupted) for outcome in outcomes):
+            raise asyncio.CancelledError
+        return [outcome.unwrapped() for outcome in outcomes]

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from corgi.client.flows.replay.errors import StepError
 
@@ -24,15 +24,25 @@ _WRITE = re.compile(
 )
 
 
+class UncommittedError(StepError):
+    """The function must not catch this: it would take the step for a failed one, and could still commit its writes."""
+
+
 class Writes:
-    """What one step, or the code of an attempt outside its steps, has begun in SQLAlchemy."""
+    """What one step, or the code of an attempt outside its steps, has begun in SQLAlchemy.
+
+    Attributes:
+        unattributed: The transaction of each write that one of its sessions has made in a thread without a context.
+    """
 
     def __init__(self) -> None:
         self.sessions: WeakSet[Any] = WeakSet()
         self.transactions: set[Any] = set()
+        self.unattributed: list[Any] = []
 
 
 _writes: ContextVar[Writes | None] = ContextVar("corgi_writes", default=None)
+_owners: WeakKeyDictionary[Any, Writes] = WeakKeyDictionary()  # of sessions, and of their connections
 
 
 def watch_attempt() -> None:
@@ -50,16 +60,18 @@ def sqlalchemy_committed(name: str) -> Iterator[None]:
         return
     _listen()
     outer, own = _writes.get() or Writes(), Writes()
-    before = _changed_objects(outer)
+    before, earlier = _changed_objects(outer), len(outer.unattributed)
     marked = _writes.set(own)
     try:
         yield
     finally:
         _writes.reset(marked)
-    is_open = any(one.is_active for one in own.transactions)
+    transactions = [one() for one in (*own.transactions, *own.unattributed, *outer.unattributed[earlier:])]
+    is_open = any(one is not None and one.is_active for one in transactions)
     if is_open or _changed_objects(own) or _changed_objects(outer) - before:
         raise _refusal(name, "SQLAlchemy")
     outer.sessions.update([session for session in own.sessions if session.in_transaction()])
+    own.unattributed = outer.unattributed  # those sessions may serve later steps
 
 
 @contextmanager
@@ -99,18 +111,33 @@ def _changed_objects(writes: Writes) -> set[int]:
 def _listen() -> None:
     def executed(connection: Any, _cursor: object, statement: str, *_: object) -> None:
         writes = _writes.get()
-        if writes is not None and _WRITE.match(statement) and not connection._is_autocommit_isolation():
-            writes.transactions.update(filter(None, [connection.get_transaction()]))
+        owner = writes or _owners.get(connection)
+        if owner is None or not _WRITE.match(statement) or connection._is_autocommit_isolation():
+            return
+        transactions = filter(None, [connection.get_transaction()])
+        if writes is None:
+            owner.unattributed += map(ref, transactions)
+        else:
+            writes.transactions.update(map(ref, transactions))
 
     def began(session: Any, _transaction: object) -> None:
         if (writes := _writes.get()) is not None:
             writes.sessions.add(session)
+            _owners[session] = writes
+
+    def connected(session: Any, _transaction: object, connection: Any) -> None:
+        if (owner := _owners.get(session)) is not None:
+            _owners[connection] = owner
 
     sqlalchemy = import_module("sqlalchemy")
     sqlalchemy.event.listen(sqlalchemy.Engine, "after_cursor_execute", executed)
-    sqlalchemy.event.listen(import_module("sqlalchemy.orm").Session, "after_transaction_create", began)
+    session_class = import_module("sqlalchemy.orm").Session
+    sqlalchemy.event.listen(session_class, "after_transaction_create", began)
+    sqlalchemy.event.listen(session_class, "after_begin", connected)
 
 
 def _refusal(name: str, library: str) -> StepError:
     text = f"the writes of the step {name!r} are still in an open transaction of {library}, so it was not stored"
-    return StepError("invalid-step", text, hint="commit inside the step, or begin the transaction in app.around_step")
+    return UncommittedError(
+        "invalid-step", text, hint="commit inside the step, or begin the transaction in app.around_step"
+    )

@@ -6,6 +6,7 @@ An outcome's *position* is that of its last entry in the journal. The first run 
 2. An outcome waits until the function has reached every operation that was stored before it.
 3. New work waits until no outcome is left to hand out, and the function has reached every stored operation.
 4. A stored operation is passed over if no branch can reach it, as after a deploy that has removed it.
+5. A timeout stands still while rule 2 or 3 holds its branch back.
 
 Threads get no order.
 """
@@ -19,14 +20,14 @@ from itertools import count
 from math import inf
 from typing import NamedTuple, Protocol
 
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.flows import Entry
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.branches import Branch, Branches
-from corgi.client.flows.replay.shapes import Shape, shapes_of
+from corgi.client.flows.replay.shapes import Shape, shape_of, timeouts_of
 
 QUIET_ITERATIONS = 5  # of the event loop; the end of a task reaches the one that has gathered it within fewer
 RESTLESS_ITERATIONS = 100  # after which the turns continue beside a branch that never pauses
-CATCH_UP_S = 60.0  # for which a branch that is busy outside steps can delay the others in a replay
+CATCH_UP_S = 10.0, 3600.0  # a busy branch can delay a replay for as long as the first run took, within these limits
 Future = asyncio.Future[None]
 
 
@@ -77,14 +78,19 @@ class Turns:
         self._parked: dict[Future, Branch] = {}
         self._outcomes: list[tuple[int, int, Future]] = []  # a heap by position
         self._starts: list[tuple[float, int, Future]] = []
-        self._cancelled_before: dict[Future, tuple[str, int]] = {}
+        self._cancelled_before: dict[Future, Entry] = {}
+        self._paused: dict[Future, list[tuple[asyncio.Timeout, float]]] = {}  # each with the seconds that are left
         self._numbers = count()
         self._reached = 0  # how many of the journal's own entries have been reached or passed over
         self._seen_arrivals = 0
         self._seen_changes = self._quiet = self._restless = 0
         self._is_running = False
         self._patience: asyncio.TimerHandle | None = None
-        self._is_impatient = False
+        self._held_since = inf
+
+    @property
+    def has_parked(self) -> bool:
+        return bool(self._parked)
 
     # For operations
 
@@ -113,9 +119,9 @@ class Turns:
             if timer is not None:
                 timer.cancel()
 
-    async def await_cancellation(self, branch: Branch, name: str, use: int) -> None:
+    async def await_cancellation(self, branch: Branch, cancellation: Entry) -> None:
         """Wait for the function to repeat a stored cancellation. Return only if it would otherwise wait for ever."""
-        self._cancelled_before[future := self._loop.create_future()] = name, use
+        self._cancelled_before[future := self._loop.create_future()] = cancellation
         await self._park(branch, future)
 
     def changed(self) -> None:
@@ -158,6 +164,9 @@ class Turns:
         if (branch := self._parked.pop(future, None)) is not None:
             self.waits.pop(future, None)
             self._cancelled_before.pop(future, None)
+            for timeout, left_s in self._paused.pop(future, ()):
+                if not timeout.expired():
+                    timeout.reschedule(self._loop.time() + left_s)
             branch.is_parked = False
             self.active += 1
             if not future.done():
@@ -185,6 +194,7 @@ class Turns:
             self._starts = [start for start in self._starts if not start[2].done()]
         while (unreached := self._first_unreached()) is not None and self._is_held_up_at(unreached[0]):
             if not self._passes_over(unreached[1]):
+                self._pause_timeouts()
                 if not self.active:
                     self._idleness.idle(is_proven=False)
                 return
@@ -205,7 +215,7 @@ class Turns:
             self._resume(future)
 
     def _rest(self) -> None:
-        is_proven = shapes_of(self._branches).worst is Shape.PARKED
+        is_proven = shape_of(self._branches) is Shape.PARKED
         if self.waits or not is_proven:
             self._idleness.idle(is_proven=is_proven)
             return
@@ -224,21 +234,46 @@ class Turns:
         return bool(self._starts or self._cancelled_before)
 
     def _passes_over(self, entry: Entry) -> bool:
-        """Apply rule 4. A cancellation that only a timeout can repeat does not wait for that to end again."""
-        worst, timeouts = shapes_of(self._branches)
-        if entry.kind == EntryKind.CANCELLED and (entry.name, entry.generation) in self._cancelled_before.values():
-            if worst is Shape.TIMED:
-                min(timeouts, key=lambda timeout: timeout.when() or inf).reschedule(self._loop.time())
-            return worst is Shape.PARKED
-        if worst is Shape.BUSY and self._patience is None:
-            self._patience = self._loop.call_later(CATCH_UP_S, self._lose_patience)
-        return worst is not Shape.BUSY or self._is_impatient
+        """Apply rule 4. A lock may be held by a branch whose new work waits."""
+        shape = shape_of(self._branches)
+        waiting = next((future for future, one in self._cancelled_before.items() if one is entry), None)
+        if waiting is not None:
+            return self._gives_up(waiting, entry, shape)
+        return shape <= Shape.TIMED or (shape is Shape.LOCKED and bool(self._starts)) or self._has_waited_for(entry)
 
-    def _lose_patience(self) -> None:
-        self._is_impatient = True
-        self.changed()
+    def _gives_up(self, waiting: Future, cancellation: Entry, shape: Shape) -> bool:
+        """If only one timeout can repeat a cancellation, it need not take its time again."""
+        if shape is Shape.TIMED:
+            timeouts = [one for branch in self._parked[waiting].with_ancestors() for one in timeouts_of(branch)]
+            if len(timeouts) == 1:
+                timeouts[0].reschedule(self._loop.time())
+            return not timeouts
+        if shape is Shape.PARKED:
+            return True
+        if self._journal.is_passed(cancellation) or not self._has_waited_for(cancellation):
+            return False
+        self._resume(waiting)  # the attempt that has cancelled it may have died of the same cause
+        return True
+
+    def _has_waited_for(self, entry: Entry) -> bool:
+        now, (least_s, most_s) = self._loop.time(), CATCH_UP_S
+        self._held_since = min(self._held_since, now)
+        took_s = max(entry.time_ms - self._journal.born_ms, 0) / 1000
+        due = self._held_since + min(least_s + took_s, most_s)
+        if self._patience is not None:
+            self._patience.cancel()
+        self._patience = None if now >= due else self._loop.call_later(due - now + 0.001, self.changed)
+        return now >= due
+
+    def _pause_timeouts(self) -> None:
+        for _, _, future in (*self._outcomes, *self._starts):
+            if future in self._parked and future not in self._paused:
+                timeouts = timeouts_of(self._parked[future])
+                self._paused[future] = [(one, (one.when() or 0) - self._loop.time()) for one in timeouts]
+                for timeout in timeouts:
+                    timeout.reschedule(None)
 
     def _end_patience(self) -> None:
         if self._patience is not None:
             self._patience.cancel()
-        self._patience, self._is_impatient = None, False
+        self._patience, self._held_since = None, inf
