@@ -181,12 +181,14 @@ async def test_failure_that_the_flow_has_not_gone_past_is_retried(virtual_cluste
     assert bank.effects.count("mailed") <= 1
 
 
-async def test_branch_that_awaits_a_failed_task_and_compensates_goes_past_it(virtual_cluster):
+@pytest.mark.parametrize("pause_s", [0, 1])
+async def test_branch_that_awaits_a_failed_task_and_compensates_goes_past_it(virtual_cluster, pause_s):
     app, bank = app_of(virtual_cluster), Bank(ConnectionError("the bank is down"))
 
     @app.job()
     async def book(job: corgi.Context) -> None:
         async def compensate(payment):
+            await asyncio.sleep(pause_s)
             try:
                 await payment
             except ConnectionError:

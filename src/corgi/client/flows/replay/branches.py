@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Protocol
 
 thread_branch: ContextVar[Branch | None] = ContextVar("corgi_thread_branch", default=None)  # of a ``job.sync`` call
 
@@ -51,6 +51,12 @@ class Branch:
             branch = branch.parent
 
 
+class Watcher(Protocol):
+    def continues(self, branch: Branch) -> None: ...
+
+    def pauses(self, branch: Branch) -> None: ...
+
+
 class Branches:
     """It belongs to the worker's event loop.
 
@@ -59,7 +65,7 @@ class Branches:
         tasks: The tasks among them.
         changed: Called whenever one of them has run.
         ended: Called with each one that has seen setbacks and ends, and with whether it has returned.
-        resumed: If set, it is called with each one that is about to continue.
+        watcher: If set, it is told whenever one of them continues, and when it pauses again.
     """
 
     def __init__(self) -> None:
@@ -68,7 +74,7 @@ class Branches:
         self.tasks: set[asyncio.Future[Any]] = set()
         self.changed: Callable[[], None] = _nothing
         self.ended: Callable[[Branch, bool], None] = _nothing
-        self.resumed: Callable[[Branch], None] | None = None
+        self.watcher: Watcher | None = None
         self._foreign: dict[object, tuple[Branch, Callable[[], bool]]] = {}
 
     @property
@@ -103,7 +109,7 @@ class Branches:
 
     def close(self) -> None:
         self.changed = self.ended = _nothing
-        self.resumed = self.root.task = None
+        self.watcher = self.root.task = None
 
 
 class Watched(Coroutine[Any, Any, Any]):
@@ -136,8 +142,8 @@ class Watched(Coroutine[Any, Any, Any]):
     def _resume(self, resume: Callable[[Any], Any], argument: object) -> Any:
         branch, outer = self._branch, _running.branch
         _running.branch = branch
-        if branch.owner.resumed is not None:
-            branch.owner.resumed(branch)
+        if branch.owner.watcher is not None:
+            branch.owner.watcher.continues(branch)
         try:
             branch.awaited = awaited = resume(argument)
         except BaseException as ending:
@@ -146,6 +152,8 @@ class Watched(Coroutine[Any, Any, Any]):
         finally:
             _running.branch = outer
             del argument  # the traceback of a thrown exception keeps this frame
+        if branch.owner.watcher is not None:
+            branch.owner.watcher.pauses(branch)
         branch.owner.changed()
         return awaited
 

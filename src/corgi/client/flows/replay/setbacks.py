@@ -69,6 +69,7 @@ class Setbacks:
         self._all: list[Setback] = []
         self._open: dict[str, Setback] = {}  # by name, those that the function has not gone past
         self._seen_by: dict[object, list[Setback]] = {}  # by the tasks that have ended
+        self._unretrieved: list[asyncio.Future[Any]] = []  # those of them whose exceptions no code has asked for
 
     def add(self, setback: Setback, branch: Branch) -> None:
         """A task group cancels its tasks because one has failed, so going past either goes past both."""
@@ -91,10 +92,20 @@ class Setbacks:
                 setback.carrier = branch.task
         if branch.task is not None and (seen := [one for one in branch.seen if not one.is_past]):
             self._seen_by[branch.task] = seen
-            branch.owner.resumed = self._note_join
+            self._unretrieved += [] if has_returned else [branch.task]
+            branch.owner.watcher = self
 
-    def _note_join(self, branch: Branch) -> None:
-        if seen := [one for task in joined_by(branch.awaited) for one in self._seen_by.get(task, ())]:
+    def continues(self, branch: Branch) -> None:
+        """A branch sees what the tasks have seen that it has waited for."""
+        self._unretrieved = [task for task in self._unretrieved if is_unretrieved(task)]
+        self._join(branch, joined_by(branch.awaited))
+
+    def pauses(self, branch: Branch) -> None:
+        """So it does if it has asked for the exception of a task that had ended before."""
+        self._join(branch, [task for task in self._unretrieved if not is_unretrieved(task)])
+
+    def _join(self, branch: Branch, tasks: list[Any]) -> None:
+        if seen := [one for task in tasks for one in self._seen_by.get(task, ()) if not one.is_past]:
             for one in branch.with_ancestors():
                 one.seen = list(dict.fromkeys([*one.seen, *seen]))
 
@@ -103,6 +114,8 @@ class Setbacks:
         self._operations += 1
         if not self._open:
             return []
+        if branch.coroutine is not None:
+            self.pauses(branch)
         seen = [one for one in branch.seen if one.carrier is None or not is_unretrieved(one.carrier)]
         branch.seen = [one for one in branch.seen if one.carrier is not None and is_unretrieved(one.carrier)]
         return self._pass([*seen, self._open[name]] if name in self._open else seen)
@@ -149,7 +162,7 @@ class Setbacks:
         """Free the exceptions, whose tracebacks refer to the function's frames."""
         for setback in self._all:
             setback.error = setback.seal = setback.carrier = None
-        self._seen_by.clear()
+        self._seen_by, self._unretrieved = {}, []
 
     def _pass(self, setbacks: list[Setback]) -> list[Setback]:
         passed = [one for one in dict.fromkeys(setbacks) if not one.is_past]
