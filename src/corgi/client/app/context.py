@@ -183,7 +183,7 @@ class Context:
             JobFailed: The child has ended without a result. That is final unless it is caught.
             CorgiError: As for `step`, or as for `Function.submit`.
         """
-        with as_final():
+        with as_final:
             call = function._call_of(*argument, key=key, headers=headers, priority=priority)
         [result] = await self._call(name, function, call, raises=True)
         return cast("R", result)
@@ -267,10 +267,11 @@ class Context:
     async def _step(
         self, name: str, work: Callable[..., Any], arguments: tuple[Any, ...], given: StepArguments, in_thread: InThread
     ) -> Any:
-        with as_final():
-            type_, options = _step_arguments(name, work, given)
-        hooks = _NO_HOOKS if self._attempt is None else self._attempt.hooks
-        run = partial(run_work, name, partial(work, *arguments), hooks, self, in_thread)
+        def run() -> Awaitable[Any]:
+            hooks = _NO_HOOKS if self._attempt is None else self._attempt.hooks
+            return run_work(name, partial(work, *arguments), hooks, self, in_thread)
+
+        type_, options = _step_arguments(name, work, given)
         flow = self._flow(name)
         return await (run() if flow is None else tries.step(flow, name, type_, run, options))
 
@@ -376,6 +377,8 @@ def _step_arguments(name: str, work: object, given: StepArguments) -> tuple[Valu
             work.close()
         hint = "pass the function and its arguments, without calling it"
         raise StepError("invalid-step", f"the work of the step {name!r} is not a function", hint=hint)
+    if not given:
+        return type_of_step(name, work, INFERRED), NO_OPTIONS
     options: dict[str, Any] = dict(given)
     type_ = type_of_step(name, work, options.pop("returns", INFERRED))
     if unknown := options.keys() - StepOptions._fields:
@@ -385,7 +388,7 @@ def _step_arguments(name: str, work: object, given: StepArguments) -> tuple[Valu
 
 
 def _list_of(function: Callee[V, R], items: Items[V], priority: int | None) -> Call:
-    with as_final():
+    with as_final:
         return function._calls_of(items, priority)._replace(is_list=True)
 
 

@@ -10,20 +10,30 @@ from contextlib import suppress
 from functools import lru_cache, partial, reduce
 from importlib import import_module
 from operator import or_
-from types import SimpleNamespace, UnionType
+from types import FunctionType, SimpleNamespace, UnionType
 from typing import Any, Self, get_args, get_origin, get_type_hints
+from weakref import WeakKeyDictionary
 
 from corgi.base.errors import CorgiError
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.value_types import ResultType, ValueType
 
 INFERRED: Any = object()
+_of_functions: WeakKeyDictionary[object, ValueType] = WeakKeyDictionary()  # every replay asks for each step's
 
 
 def type_of_step(name: str, work: Callable[..., Any], returns: Any) -> ValueType:
     """Return the type of a step's value. A later attempt has only the stored bytes, so it cannot be inferred."""
     if returns is not INFERRED:
         return value_type(returns)
+    if type(work) is not FunctionType:
+        return _annotated_type(name, work)
+    if (type_ := _of_functions.get(work)) is None:
+        type_ = _of_functions[work] = _annotated_type(name, work)
+    return type_
+
+
+def _annotated_type(name: str, work: Callable[..., Any]) -> ValueType:
     while isinstance(work, partial):
         work = work.func
     function = inspect.unwrap(getattr(work, "__func__", work))

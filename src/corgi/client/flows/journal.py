@@ -75,6 +75,7 @@ class Journal:
         own: The entries that show that the function has begun an operation, each after its position.
         last_failures: By name, what a retry repeats, unless an attempt has stored something since.
         closed_waits: The names for which the leader does not know the deadline of a wait that continues.
+        is_plain: Whether it has no failed step and no cancellation.
         run: As in ``FlowState``, like ``forgiven`` and ``format``.
         has_threads: Whether a suspension has overlooked a thread of the function.
     """
@@ -91,11 +92,13 @@ class Journal:
         self.last_failures: dict[str, Entry] = {}
         self.own: list[tuple[int, Entry]] = []
         self.closed_waits: set[str] = set()
+        self.is_plain = True
         self._entries: dict[tuple[int, str, int], Entry] = {}
         self._positions: dict[int, int] = {}  # by the ``id`` of the entries that count
         self._generations: dict[str, int] = {}  # of calls and waits; by name, in the order of the steps
         self._successes: dict[str, Entry] = {}  # by token, of the children that have succeeded after a failure
         self._values: dict[str, list[Entry]] = {}
+        self._children: dict[tuple[str, int], list[tuple[int, int, bytes]]] = {}
         self._failures: dict[str, Entry] = {}  # the latest of each name
         self._cancelled: set[str] = set()
         self._cancellations: dict[tuple[str, int], Entry] = {}  # by name and use, the first that is not void
@@ -137,6 +140,8 @@ class Journal:
             self._failures[name] = entry
         elif kind == EntryKind.CANCELLED and (name, entry.generation) not in self._passed:
             self._note_cancellation(position, entry)
+        if kind in (EntryKind.FAILED, EntryKind.CANCELLED):
+            self.is_plain = False
         if kind in _CLOSING:
             self.closed_waits.add(name)
 
@@ -205,6 +210,12 @@ class Journal:
         first = self.get(EntryKind.OUTCOME, name := child.decode())
         return self._successes.get(name, first) if latest and first and first.state != "succeeded" else first
 
+    def children_of(self, call: Entry) -> list[tuple[int, int, bytes]]:
+        """Return ``flows.children_of`` a CALL that counts. Every replay asks for them."""
+        if (key := (call.name, call.generation)) not in self._children:
+            self._children[key] = flows.children_of(self.token, call)
+        return self._children[key]
+
     def children(self, name: str) -> list[tuple[str | None, Entry | None]]:
         """Return the ID and the outcome of each child of a call, with the repetitions in place of the failed ones."""
         children: dict[int, tuple[str | None, Entry | None]] = {}
@@ -212,7 +223,7 @@ class Journal:
         for call in filter(None, [self.get(EntryKind.CALL, name, generation) for generation in range(newest + 1)]):
             submitted = self.get(EntryKind.SUBMITTED, name, call.generation)
             offsets = iter(() if submitted is None else flows.offsets_of(submitted))
-            for position, partition, token in flows.children_of(self.token, call):
+            for position, partition, token in self.children_of(call):
                 outcome = self.outcome(token, latest=call.generation < newest)
                 offset = next(offsets, -1)
                 offset = outcome.number if offset < 0 and outcome is not None else offset

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import Any, cast
 
@@ -38,7 +38,10 @@ class _Calling:
         self._operation = operation
         self._name = operation.name
         self._call = call
-        self._children = Children(flow.updates, flow.job, flow.journal.token, operation.name, call)
+
+    @cached_property
+    def _children(self) -> Children:
+        return Children(self._flow.updates, self._flow.job, self._journal.token, self._name, self._call)
 
     async def results(self, *, raises: bool) -> list[Any]:
         flow, journal, operation, name = self._flow, self._journal, self._operation, self._name
@@ -71,14 +74,14 @@ class _Calling:
         return self._journal.get(kind, self._name, self._operation.generation)
 
     def _everyone(self) -> list[Child]:
-        return flows.children_of(self._journal.token, cast("Entry", self._own(EntryKind.CALL)))
+        return self._journal.children_of(cast("Entry", self._own(EntryKind.CALL)))
 
     def _unfinished(self) -> list[Child]:
         return [child for child in self._everyone() if self._journal.outcome(child[2]) is None]
 
     def _has_failed(self, generation: int) -> bool:
         stored = self._journal.get(EntryKind.CALL, self._name, generation)
-        children = [] if stored is None else flows.children_of(self._journal.token, stored)
+        children = [] if stored is None else self._journal.children_of(stored)
         outcomes = [self._journal.outcome(token) for _, _, token in children]
         return all(outcomes) and any(one is not None and one.state != "succeeded" for one in outcomes)
 
@@ -170,7 +173,7 @@ class _Calling:
         earlier = self._journal.get(EntryKind.CALL, self._name, self._operation.generation - 1)
         if earlier is None:
             return None
-        children = flows.children_of(self._journal.token, earlier)
+        children = self._journal.children_of(earlier)
         outcomes = {position: self._journal.outcome(token, latest=True) for position, _, token in children}
         return [position for position, outcome in outcomes.items() if outcome is None or outcome.state != "succeeded"]
 

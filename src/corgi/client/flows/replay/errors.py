@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from corgi.base.errors import CorgiError
 from corgi.client.consume.retry_policy import Rejected
 
@@ -25,15 +22,18 @@ class StepError(CorgiError, FinalError):
         return cls(error.code, error.message, hint=error.hint)
 
 
-@contextmanager
-def as_final() -> Iterator[None]:
-    """Raise the block's CorgiError as a StepError."""
-    try:
-        yield
-    except StepError:
-        raise
-    except CorgiError as error:
-        raise StepError.of(error) from error.__cause__
+class _AsFinal:
+    """Raises a block's CorgiError as a StepError."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, CorgiError) and not isinstance(error, StepError):
+            raise StepError.of(error) from error.__cause__
+
+
+as_final = _AsFinal()
 
 
 class Interrupted(BaseException):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
@@ -54,9 +54,16 @@ class Operation:
     kind: EntryKind
     branch: Branch
     use: int
+    end: Callable[[Operation, BaseException | None], None]
     first: int = 0
     generation: int = -1
     setback: Setback | None = None
+
+    def __enter__(self) -> Operation:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.end(self, error)
 
     @property
     def state(self) -> str:
@@ -120,31 +127,28 @@ class Flow:
 
     # The course of an operation
 
-    @contextmanager
-    def operation(self, name: str, kind: EntryKind) -> Iterator[Operation]:
+    def operation(self, name: str, kind: EntryKind) -> Operation:
+        """Begin an operation, for a ``with`` block."""
         if self._is_over():
             raise asyncio.CancelledError
         operation = self._new_operation(name, kind)
-        branch = operation.branch
-        was_inside, branch.in_operation = branch.in_operation, True
+        operation.branch.in_operation = True
         self._running += 1
         self.turns.active += 1
-        self._pass(self._setbacks.passed_by(branch, name))
+        if passed := self._setbacks.passed_by(operation.branch, name):
+            self._pass(passed)
+        return operation
+
+    def _end_operation(self, operation: Operation, error: BaseException | None) -> None:
         try:
-            yield operation
-            self._unreceived.pop(name, None)
-        except asyncio.CancelledError:
-            if not self._is_over():
-                fact = Entry(EntryKind.CANCELLED, name, None, Cancellation.PASSED, "", operation.use, operation.state)
-                self._add_setback(operation, fact)
-                self._noting = self._noting or self._loop.call_later(NOTE_AFTER_S, self._note_cancellations)
-            raise
-        except CorgiError as error:
-            if operation.setback is None or operation.setback.error is not error:
+            if error is None:
+                self._unreceived.pop(operation.name, None)
+            elif isinstance(error, asyncio.CancelledError):
+                self._cancelled(operation)
+            elif isinstance(error, CorgiError) and (operation.setback is None or operation.setback.error is not error):
                 raise self._refusal(operation, error) from error.__cause__
-            raise
         finally:
-            branch.in_operation = was_inside
+            operation.branch.in_operation = False
             self._running -= 1
             self.turns.active -= 1
             self.turns.changed()
@@ -207,6 +211,13 @@ class Flow:
         await self.turns.receive(operation.branch, position)
         self._setbacks.latest = None
 
+    def receives_at_once(self, operation: Operation) -> bool:
+        """Do all that ``reach`` and ``receive`` would, if the first use of a name has nothing to wait for."""
+        if operation.use or not self.journal.is_plain or not self.turns.may_continue(operation.branch):
+            return False
+        operation.generation, self._setbacks.latest = 0, None
+        return True
+
     def fail(
         self,
         operation: Operation,
@@ -234,9 +245,10 @@ class Flow:
 
     def _new_operation(self, name: str, kind: EntryKind) -> Operation:
         """A name can be used again after a cancellation, and after a step's own failure."""
-        with as_final():
+        with as_final:
             earlier = self._latest.get(step_name(name))
-        operation = Operation(name, kind, self._branches.current(), 0 if earlier is None else earlier.use + 1)
+        use = 0 if earlier is None else earlier.use + 1
+        operation = Operation(name, kind, self._branches.current(), use, self._end_operation)
         if earlier is not None:
             setback = earlier.setback
             is_failed_step = setback is not None and setback.fact is not None and earlier.kind == EntryKind.STEP
@@ -270,6 +282,14 @@ class Flow:
         setback.is_past = fact is not None and self.journal.is_passed(fact)
         self._setbacks.add(setback, operation.branch)
         return setback
+
+    def _cancelled(self, operation: Operation) -> None:
+        if not self._is_over():
+            name, use = operation.name, operation.use
+            self._add_setback(
+                operation, Entry(EntryKind.CANCELLED, name, None, Cancellation.PASSED, "", use, operation.state)
+            )
+            self._noting = self._noting or self._loop.call_later(NOTE_AFTER_S, self._note_cancellations)
 
     def _refusal(self, operation: Operation, error: CorgiError) -> BaseException:
         """A misuse is the same in every replay. Any other error is not, so the function must not act on it."""
@@ -426,6 +446,7 @@ class Flow:
         self._setbacks.clear()
         self._branches.close()
         self._task = None
+        self._latest, self._unreceived = {}, {}
         if self._noting is not None:
             self._noting.cancel()
         for task in self._tasks:

@@ -81,7 +81,7 @@ class Idleness:
     def follow_journal(self) -> None:
         """Read the entries of others while the function waits for one, and is not suspended."""
         if self._following is None:  # most attempts are suspended before this begins
-            self._following = self._loop.call_later(FOLLOW_PAUSE_S, self._restart_following)
+            self._following = self._loop.call_later(FOLLOW_PAUSE_S, self._follow_unless_suspending)
 
     async def is_idle(self) -> bool:
         known = self._flow.journal.count
@@ -104,6 +104,13 @@ class Idleness:
         if not (self._flow.turns.is_closed or self._flow.turns.active):
             self._runner.lend(self._attempt, self)
             self._restart_following()
+
+    def _follow_unless_suspending(self) -> None:
+        self._following = None
+        if self._suspending is None:
+            self._restart_following()
+        else:
+            self.follow_journal()
 
     def _restart_following(self) -> None:
         if self._following is not None:

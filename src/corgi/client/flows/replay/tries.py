@@ -54,7 +54,10 @@ async def step(
     flow: Flow, name: str, type_: ValueType, work: Callable[[], Awaitable[Any]], options: StepOptions
 ) -> Any:
     with flow.operation(name, EntryKind.STEP) as operation:
-        await flow.load()
+        if not flow.is_loaded:
+            await flow.load()
+        if (stored := flow.journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
+            return stored_value(type_.decode, stored, name)
         await flow.reach(operation, operation.first)
         return await _Tries(flow, operation, type_, work, options).outcome()
 
@@ -118,7 +121,7 @@ class _Tries:
         began = clock()
         try:
             returned = await (self._work() if timeout_s is None else self._work_within(timeout_s))
-            with as_final():
+            with as_final:
                 check_size(value := self._type.encode(returned), f"the value of the step {name!r}")
         except UncommittedError as error:
             flow.interrupt(error)

@@ -96,7 +96,7 @@ class Turns:
 
     async def receive(self, branch: Branch, position: int) -> None:
         """Return when the outcome at this position is next."""
-        if not self._may_continue(branch):
+        if not self.may_continue(branch):
             position = -1 if branch.is_thread else position  # it waits only for the attempt's slot
             heappush(self._outcomes, (position, next(self._numbers), future := self._loop.create_future()))
             await self._park(branch, future)
@@ -105,7 +105,7 @@ class Turns:
         """Return when new work may start. Timers that are due together start in their order."""
         if branch.is_thread:
             await self.receive(branch, -1)
-        elif not self._may_continue(branch):
+        elif not self.may_continue(branch):
             self._starts.append((due_ms, next(self._numbers), future := self._loop.create_future()))
             await self._park(branch, future)
 
@@ -141,7 +141,7 @@ class Turns:
         for future in list(self._parked):
             future.cancel()
 
-    def _may_continue(self, branch: Branch) -> bool:
+    def may_continue(self, branch: Branch) -> bool:
         """Return whether a branch needs no turn, because it is a thread or has nothing beside it."""
         if self.is_closed:
             raise asyncio.CancelledError
@@ -192,7 +192,8 @@ class Turns:
             heappop(self._outcomes)
         if not self._outcomes:
             self._starts = [start for start in self._starts if not start[2].done()]
-        while (unreached := self._first_unreached()) is not None and self._is_held_up_at(unreached[0]):
+        can_be_held = self._outcomes or self._starts or self._cancelled_before
+        while can_be_held and (unreached := self._first_unreached()) and self._is_held_up_at(unreached[0]):
             if not self._passes_over(unreached[1]):
                 self._pause_timeouts()
                 if not self.active:
@@ -229,9 +230,7 @@ class Turns:
         return own[self._reached] if self._reached < len(own) else None
 
     def _is_held_up_at(self, position: int) -> bool:
-        if self._outcomes:
-            return self._outcomes[0][0] > position
-        return bool(self._starts or self._cancelled_before)
+        return not self._outcomes or self._outcomes[0][0] > position
 
     def _passes_over(self, entry: Entry) -> bool:
         """Apply rule 4. A lock may be held by a branch whose new work waits."""
