@@ -10,7 +10,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.codecs import Codec, codec_for
-from corgi.client.values.supplements import Facts, is_marked_raw, supplement_of, with_facts
+from corgi.client.values.supplements import Facts, facts_in, supplement_of, with_facts
 
 _ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
 _HINT = "compare the value with the function's annotations"
@@ -75,7 +75,7 @@ class ResultType(ValueType):
 
     def _was_raw(self, data: bytes) -> bool:
         if supplement_of(data):
-            return is_marked_raw(data)
+            return facts_in(data).is_raw
         return self.is_raw or not _is_json(data)
 
 

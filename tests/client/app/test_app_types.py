@@ -5,6 +5,7 @@ from dataclasses import make_dataclass
 from datetime import UTC, datetime
 from itertools import product
 from typing import Annotated, Any, Literal, TypedDict
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -117,6 +118,74 @@ def test_changed_values_are_losses():
 def test_widening_changes_no_value_in_either_order(narrow, wide, value):
     for sent, own in ((narrow, wide), (wide, narrow)):
         assert Signature(function_of(own), TOPIC, {}).decode(job_of(sent, value), corgi.Context()) == (value,)
+
+
+class Charge(pydantic.BaseModel):
+    cents: int
+    at: datetime | None = None
+
+
+class Refund(Charge): ...
+
+
+class Credit(Charge): ...
+
+
+def read(sent_type, value, own_type):
+    return Signature(function_of(own_type), TOPIC, {}).decode(job_of(sent_type, value), corgi.Context())[0]
+
+
+CHARGE = Charge(cents=5, at=datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")))
+
+
+@pytest.mark.parametrize(
+    ("narrow", "wide", "value"),
+    [
+        (Charge, Refund | Charge, CHARGE),
+        (Charge, Charge | Refund, Charge(cents=5)),
+        (Charge | Refund, Credit | Refund | Charge, Charge(cents=5)),
+        (dict[str, list[Charge]], dict[str, list[Refund | Charge | None]], {"a": [CHARGE]}),
+        (datetime, str | datetime, CHARGE.at),
+        (str, datetime | str, "2027-01-01T00:00:00Z"),
+    ],
+)
+def test_widened_pydantic_field_keeps_its_class(narrow, wide, value):
+    old = model(entry=(narrow, pydantic.Field(None, alias="Entry")))
+    new = model(entry=(wide, pydantic.Field(None, alias="Entry")), note=(str, ""))
+    [booking] = read(list[old], [old(Entry=value)], list[new])
+    assert (repr(booking.entry), booking.model_dump(exclude_unset=True)) == (
+        repr(value),
+        old(Entry=value).model_dump(exclude_unset=True),
+    )
+
+
+def test_widened_or_renamed_model_keeps_its_class():
+    assert read(Charge, CHARGE, pydantic.RootModel[Refund | Charge]).root == CHARGE
+    old = model(entry=Charge)
+    assert read(old, old(entry=CHARGE), pydantic.create_model("Renamed", entry=Refund | Charge)).entry == CHARGE
+    old = model(entry=Charge | Refund)
+    assert type(read(old, old(entry=CHARGE), model(entry=Credit | Refund)).entry) is Credit
+
+
+@long
+async def test_waiting_job_keeps_its_class_although_no_worker_declared_its_type(virtual_cluster):
+    old = model(entry=Charge)
+    (_, book), (new, _) = release(virtual_cluster, old), release(virtual_cluster, model(entry=Refund | Charge))
+    job = await book.submit(old(entry=CHARGE))
+    async with working(new):
+        assert await job.result("1m") == repr(old(entry=CHARGE))
+
+
+def test_replaced_type_decides_the_class():
+    old = model(entry=str)
+    assert read(old, old(entry=CHARGE.at.isoformat()), model(entry=datetime | bool | None)).entry == CHARGE.at
+
+
+def test_class_that_a_validator_has_seen_is_not_replaced():
+    old, checks = model(entry=Charge), {"check": pydantic.model_validator(mode="after")(lambda self: self)}
+    assert read(old, old(entry=CHARGE), model(entry=Charge | Refund, __validators__=checks)).entry == CHARGE
+    with pytest.raises(corgi.CorgiError, match=r"`\$.entry` was submitted as Charge"):
+        read(old, old(entry=CHARGE), model(entry=Refund | Charge, __validators__=checks))
 
 
 def result_of(annotation):

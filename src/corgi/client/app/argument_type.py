@@ -18,6 +18,9 @@ from corgi.base.declarations import TYPE_HASH_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.client.codecs import Codec, codec_for
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.values.parts import RefusalError
+from corgi.client.values.supplements import Classes, facts_in, restored, with_facts
+from corgi.client.values.unions import WidenedReader, classes_of
 
 NO_ARGUMENT: Any = object()
 _TEXT, _BYTES, _NONE = b"str", b"bytes", b"none"
@@ -48,6 +51,26 @@ class ArgumentType:
     def _codec(self) -> Codec[Any]:
         return codec_for(self._annotation, "json")
 
+    @cached_property
+    def classes(self) -> Classes:
+        return classes_of(self._annotation)
+
+    def with_classes(self, value: bytes) -> bytes:
+        """Supplement an encoded argument with the classes of its fields. Raises "codec"."""
+        try:
+            return with_facts(value, msgspec.structs.replace(facts_in(value), classes=self.classes))
+        except RefusalError as refusal:
+            raise CorgiError("codec", f"{self._subject}: {refusal}", hint=refusal.hint) from None
+
+    def as_submitted(self, argument: object, value: bytes) -> object:
+        """Return a decoded argument of another type with the classes that it was submitted with. Raises "codec"."""
+        if not self.classes or not (sent := facts_in(value).classes):
+            return argument
+        try:
+            return restored(WidenedReader(sent, self.classes).corrected(argument, msgspec.json.decode(value)), value)
+        except RefusalError as refusal:
+            raise CorgiError("codec", f"{self._subject}: {refusal}", hint=refusal.hint) from None
+
     def converted(self, value: bytes, sent_hash: bytes) -> tuple[object, ...]:
         """Return an argument that was stored in another format, as a tuple with no or one item. Raises "codec"."""
         if self.hash in (_TEXT, _BYTES) and sent_hash not in _NOT_JSON:
@@ -70,7 +93,8 @@ class ArgumentType:
             return f"{self._subject} is unknown"
         if self.hash in _NOT_JSON or sent_hash in _NOT_JSON:
             return ""
-        kept = self._codec.encode(argument)
+        # The codec would refuse a class that only ``as_submitted`` chooses.
+        kept = self._codec.encode(self._codec.decode(value) if self.classes else argument)
         difference = _difference(msgspec.json.decode(value), msgspec.json.decode(kept), "$")
         return difference and f"{self._subject}: {difference}"
 

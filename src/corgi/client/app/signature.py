@@ -65,7 +65,8 @@ class Signature:
         if len(arguments) != expected:
             text = f"{self._name} takes {'one' if expected else 'no'} argument, but got {len(arguments)}"
             raise CorgiError("invalid-argument", text, hint="pass the argument by position, and options by keyword")
-        return None if self.argument is None else self.argument.encode(arguments[0])
+        value = None if self.argument is None else self.argument.encode(arguments[0])
+        return self.type.with_classes(value) if value and self.type.classes else value
 
     def headers(self, value: bytes | None, given: Headers | None = None) -> tuple[Header, ...]:
         """Return the headers of a job with this value. The given ones may come from a job of another type."""
@@ -96,13 +97,11 @@ class Signature:
     def _argument_of(self, declared: ValueType, job: Message[bytes]) -> object:
         """A job without a value gets the default, because the function may have gained its argument in a deploy."""
         value, sent_type = value_of(job.value, job.headers), job.header(ARGUMENT_TYPE)
-        if (
-            value is not None
-            and sent_type
-            and sent_type != self.type.hash
-            and (other := self.type.converted(value, sent_type))
-        ):
-            return other[0]
+        if value is not None and sent_type and sent_type != self.type.hash:
+            if other := self.type.converted(value, sent_type):
+                return other[0]
+            if value:
+                return self.type.as_submitted(declared.decode(value), value)
         if value is not None and (value or declared.is_raw):
             return declared.decode(value)
         if not self.default:

@@ -7,6 +7,7 @@ dependency, so the classes of other libraries are recognised by their attributes
 from __future__ import annotations
 
 import dataclasses
+import importlib
 from collections import deque
 from collections.abc import Mapping
 from functools import lru_cache
@@ -44,6 +45,14 @@ class RefusalError(Exception):
 def is_model(cls: type) -> bool:
     """Return whether this is a Pydantic model."""
     return hasattr(cls, "model_dump") and hasattr(cls, "model_validate_json")
+
+
+def adapter_of(annotation: Any) -> Any:
+    """Return Pydantic's validator for a part of a model. Raises TypeError if it needs the model's configuration."""
+    try:
+        return importlib.import_module("pydantic").TypeAdapter(annotation)
+    except RuntimeError as error:
+        raise TypeError(error) from error
 
 
 @lru_cache(maxsize=1024)

@@ -32,6 +32,8 @@ from corgi.client.values.parts import (
     with_parts,
 )
 
+Classes = dict[str, dict[str, tuple[str, ...]]]  # by the name of a record, and then by the key of a field
+
 
 class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the encoding of one value lacks. This is stored, so fields are only added.
@@ -41,12 +43,14 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
         fields_set: The keys of the fields of a Pydantic model that were set, unless all were.
         parts: The facts of its parts, each with the places that share them. No places means every part.
         is_raw: The encoding is the text or the bytes themselves, although it looks like JSON.
+        classes: The names of the classes that the writer's fields declare. Only a job's whole argument has them.
     """
 
     zone: str | int | None = None
     fields_set: tuple[str, ...] | None = None
     parts: tuple[tuple[tuple[Place, ...], Facts], ...] = ()
     is_raw: bool = False
+    classes: Classes | None = None
 
 
 class Supplemented(bytes):
@@ -108,11 +112,13 @@ def with_facts(data: bytes, facts: Facts | None) -> bytes:
     return supplemented(data, supplement)
 
 
-def is_marked_raw(data: bytes) -> bool:
+def facts_in(data: bytes) -> Facts:
+    """Return the facts in the supplement of an encoding."""
     try:
-        return _SUPPLEMENT.decode(supplement_of(data))[1].is_raw
+        checksum, facts = _SUPPLEMENT.decode(supplement_of(data) or b"[0,{}]")
     except msgspec.DecodeError:  # ``restored`` reports it
-        return False
+        return Facts()
+    return facts if checksum == crc32(data) else Facts()
 
 
 def restored(value: Any, data: bytes) -> Any:
