@@ -14,6 +14,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.values.comparison import compare, refusal_of_secret
+from corgi.client.values.defaults import unreadable_defaults
 from corgi.client.values.exactness import exactness_test
 from corgi.client.values.parts import RefusalError, is_model, is_record, parts_of
 from corgi.client.values.supplements import facts_of, restored, with_facts
@@ -22,6 +23,7 @@ V = TypeVar("V")
 T = TypeVar("T")
 Format = Literal["json", "msgpack"]
 Encode = Callable[[Any], bytes]
+_BOTH = (False, True)
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, RecursionError)
 _HINT = "compare the value with its declared type; in place of an ORM's row, pass its primary key"
 # The classes whose subclasses can be declared, each with the classes that its encoding has without a type.
@@ -101,7 +103,7 @@ class _TypedCodec(Codec[V]):
         except (TypeError, NameError) as error:
             raise CorgiError("codec", f"msgspec cannot handle {name}: {error}") from error
         # A model's usual form comes first, since readers in other languages may use its computed fields.
-        hooks = [partial(_write_custom, round_trip=round_trip) for round_trip in (False, True)]
+        hooks = [partial(_write_custom, round_trip=round_trip, omits=omits) for omits in _BOTH for round_trip in _BOTH]
         self._encoders: list[Encode] = [module.Encoder(enc_hook=hook).encode for hook in hooks]
         self._is_exact = exactness_test(info)
         self._with_offsets = format_ == "msgpack"
@@ -134,17 +136,19 @@ class _TypedCodec(Codec[V]):
 
     def _encode_compared(self, value: V) -> bytes:
         facts = facts_of(value, with_offsets=self._with_offsets)
-        usual, for_round_trip = self._encoders
+        usual, *others = self._encoders
         try:
             data = usual(value)
         except _ERRORS as error:
             raise _unencodable(value, usual, error) from error
-        try:
-            return self._compared(value, with_facts(data, facts), usual)
-        except (RefusalError, *_ERRORS):
-            if (other := for_round_trip(value)) == data:
-                raise
-        return self._compared(value, with_facts(other, facts), for_round_trip)
+        failures: dict[bytes, Exception] = {}
+        for encode in (usual, *others):
+            if (data := encode(value) if failures else data) not in failures:
+                try:
+                    return self._compared(value, with_facts(data, facts), encode)
+                except Exception as error:  # noqa: BLE001 - a validator may raise anything for a default
+                    failures[data] = error
+        raise failures.popitem()[1]
 
     def _compared(self, value: V, data: bytes, encode: Encode) -> bytes:
         """Return the encoding that ``encode`` has made, unless a reader would get another value from it."""
@@ -208,9 +212,11 @@ def _as_bytes(value: bytes) -> bytes:
     return value if type(value) is bytes else bytes(memoryview(value))
 
 
-def _write_custom(value: Any, *, round_trip: bool) -> Any:
+def _write_custom(value: Any, *, round_trip: bool, omits: bool) -> Any:
     if is_model(type(value)):
-        return value.model_dump(mode="json", by_alias=True, round_trip=round_trip)
+        omitted = unreadable_defaults(value) if omits else None
+        # Pydantic would warn about a default of another class. The comparison finds those that matter.
+        return value.model_dump(mode="json", by_alias=True, round_trip=round_trip, exclude=omitted, warnings=False)
     if isinstance(value, str):
         return str.__str__(value)
     if (kind := getattr(getattr(value, "dtype", None), "kind", "")) == "b" and not value.shape:  # NumPy's bool

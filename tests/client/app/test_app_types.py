@@ -102,6 +102,8 @@ def test_changed_values_are_losses():
     assert "got `null`" in loss(str | None, None, str)
     assert "is unknown" in loss(int, 1, NO_ARGUMENT)
     assert not loss(Old, Old(1), New)
+    site = model(url=(pydantic.HttpUrl, "https://example.com"))
+    assert not loss(site, site(), model(__base__=site, note=(str, "")))
     assert not loss(list[int], [3, 2, 1], set[int])
 
 

@@ -19,7 +19,17 @@ import msgspec
 import numpy as np
 import pytest
 import sqlalchemy as sa
-from pydantic import AliasChoices, BaseModel, Field, Json, PrivateAttr, SecretStr, computed_field, field_validator
+from pydantic import (
+    AliasChoices,
+    BaseModel,
+    Field,
+    HttpUrl,
+    Json,
+    PrivateAttr,
+    SecretStr,
+    computed_field,
+    field_validator,
+)
 from sqlalchemy import orm
 
 from corgi import Codec, CorgiError
@@ -158,6 +168,33 @@ class ScaledDefault(Price):
     cents: int = 3
 
 
+class Patch(BaseModel):
+    name: str = None
+    age: int = Field(None, gt=0)
+    note: str | None = None
+    kind: Literal["patch"] = "patch"
+
+
+class Trimmed(BaseModel):
+    name: str | None = None
+
+    @field_validator("name")
+    @classmethod
+    def trimmed(cls, value):
+        return value.strip()
+
+
+class Patches(BaseModel):
+    by_id: dict[int, list[Patch]]
+    last: Patch = Patch()
+
+
+class Site(BaseModel):
+    url: HttpUrl = "https://example.com"
+    wait: timedelta = 5
+    tags: list[str] = ()
+
+
 class Attributes(dict):
     __getattr__ = dict.get
 
@@ -199,7 +236,7 @@ def refusal_of(encode, value):
         (Cleanup, Cleanup(tenant="ada"), "`$.tenant`", "excluded"),
         (Cleanup, Cleanup(token="t0ken"), "`$.token` is a secret", "a queue would show it"),
         (Price, Price(cents=3), "`$.cents`", "validator"),
-        (ScaledDefault, ScaledDefault(), "`$.cents`", "validator"),
+        (Patch, Patch.model_construct(name=None), "valid string", ""),
         (float | Literal[-1], 5, "Invalid enum value", ""),
         (dict, {"wait": np.timedelta64(5, "ns")}, "`$.wait` cannot be encoded", ""),
         (Doubled, Doubled(1), "`$.number`", "__post_init__"),
@@ -261,6 +298,30 @@ def test_changed_value_is_refused(annotation, value, problem, remedy):
 def test_ordinary_value_arrives(annotation, value):
     declared = ValueType(annotation, "it")
     assert declared.decode(declared.encode(value)) == value
+
+
+@pytest.mark.parametrize("format_", ["json", "msgpack"])
+@pytest.mark.parametrize(
+    "value",
+    [
+        Patch(),
+        Patch(age=3, note=None),
+        Patches(by_id={7: [Patch(name="ada"), Patch()]}),
+        Trimmed(),
+        ScaledDefault(),
+        Site(),
+        Site(url="https://example.com"),
+    ],
+)
+def test_unvalidated_default_arrives_unset(value, format_):
+    received = arrived(type(value), value, format_)
+    assert (received, received.model_fields_set) == (value, value.model_fields_set)
+
+
+def test_only_unreadable_defaults_are_left_out():
+    assert codec_for(Patch, "json").encode(Patch(age=3)) == b'{"age":3,"note":null,"kind":"patch"}'
+    assert b'"url":"https://example.com"' in codec_for(Site, "json").encode(Site())
+    assert arrived(Patch, Patch(age=3)) == codec_for(Patch, "json").decode(encode_undeclared(Patch(age=3)))
 
 
 def test_harmless_differences_pass():

@@ -82,7 +82,8 @@ class Signature:
         """Describe what the function would not receive of a stored job's argument, or return ""."""
         try:
             argument = None if self.argument is None else self._argument_of(self.argument, job)
-            return self.type.loss(job.value, job.header(ARGUMENT_TYPE) or b"", argument) if job.value else ""
+            value = value_of(job.value, job.headers)
+            return self.type.loss(value, job.header(ARGUMENT_TYPE) or b"", argument) if value else ""
         except CorgiError as error:
             return error.message
 

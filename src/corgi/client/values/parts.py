@@ -55,6 +55,15 @@ def adapter_of(annotation: Any) -> Any:
         raise TypeError(error) from error
 
 
+def validators_of(model: Any, name: str) -> list[Any]:
+    """Return the application's validators for one field of a Pydantic class."""
+    decorated = model.__pydantic_decorators__.field_validators.values()
+    annotated = getattr(getattr(model, "model_fields", {}).get(name), "metadata", ())
+    return [one for one in decorated if {name, "*"} & {*one.info.fields}] + [
+        one for one in annotated if hasattr(one, "func")
+    ]
+
+
 @lru_cache(maxsize=1024)
 def field_names(cls: Any) -> tuple[str, ...] | None:
     """Return the fields of a class of records, or None for any other class."""

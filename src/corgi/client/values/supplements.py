@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime, time, timedelta, timezone, tzinfo
-from enum import Enum
 from functools import lru_cache
 from typing import Any
 from zlib import crc32
@@ -20,6 +19,7 @@ from corgi.base.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX, supplement_
 from corgi.base.records import Header
 from corgi.client.arguments import Headers, as_bytes, header_list
 from corgi.client.messages import Message
+from corgi.client.values.defaults import restore_defaults
 from corgi.client.values.parts import (
     DEPTH_MAX,
     SCALARS,
@@ -196,20 +196,7 @@ def _restore_fields_set(model: Any, sent: frozenset[str]) -> None:
     names, keys = model.model_fields_set, _keys_of(model.__class__)
     names.intersection_update(sent.difference(keys))  # the extra fields
     names.update([name for name, own in keys.items() if not sent.isdisjoint(own)])
-    for name, default in _convertible_defaults(model.__class__):
-        if name not in names and (part := getattr(model, name)) != default and _text(part) == _text(default):
-            with_parts(model, {name: default})
-
-
-@lru_cache(maxsize=1024)
-def _convertible_defaults(model: Any) -> list[tuple[str, object]]:
-    """Pydantic validates no default, but converts one that it reads from JSON, such as a ``str`` for a ``Path``."""
-    defaults = [(name, field.default) for name, field in model.model_fields.items()]
-    return [(name, default) for name, default in defaults if isinstance(default, str | float | Enum)]
-
-
-def _text(value: object) -> str:
-    return str(value.value if isinstance(value, Enum) else value)
+    restore_defaults(model)
 
 
 def _restored(value: Any, facts: Facts) -> Any:

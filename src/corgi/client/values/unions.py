@@ -24,6 +24,7 @@ from corgi.client.values.parts import (
     is_model,
     is_record,
     parts_of,
+    validators_of,
     with_parts,
 )
 from corgi.client.values.supplements import Classes
@@ -123,16 +124,9 @@ def _fields(cls: Any) -> dict[str, tuple[str, Any]]:
 
 def _runs_code(cls: Any, name: str) -> bool:
     """Return whether the construction of a record passes this field to the application's code."""
-    if any(getattr(cls, hook, None) for hook in ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")):
-        return True
-    if (decorators := getattr(cls, "__pydantic_decorators__", None)) is None:
-        return False
-    metadata = cls.model_fields[name].metadata if name in getattr(cls, "model_fields", ()) else ()
-    return (
-        bool(decorators.model_validators)
-        or any({name, "*"}.intersection(one.info.fields) for one in decorators.field_validators.values())
-        or any(hasattr(one, "func") for one in metadata)
-    )
+    hooks = [getattr(cls, hook, None) for hook in ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")]
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    return any(hooks) or bool(decorators and (decorators.model_validators or validators_of(cls, name)))
 
 
 def _mentioned(annotation: Any, aliases: tuple[Any, ...] = ()) -> Iterator[Any]:
