@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from host_programs import PROGRAMS, environment_for
+from host_programs import PROGRAMS, environment_for, output_of
 
 import corgi
 from databases.sql_servers import run_postgresql
@@ -59,6 +59,11 @@ def test_no_job_gets_a_dropped_connection_of_django(servers, name, postgresql, o
         outcomes = json.loads(process.communicate(timeout=PATIENCE_S)[0])
     kinds = ["plain", "orm", "step", "thread", "atomic", "handler", "plain_handler", "iterating"]
     assert outcomes == {kind: [1, 1] for kind in kinds}
+
+
+def test_own_executor_replaces_djangos_connections_only_for_jobs(servers, name, tmp_path):
+    outcomes = output_of("django_in_own_loop.py", servers, name, str(tmp_path / "db"))
+    assert outcomes == [["own_0", "own_0", True]] * 2
 
 
 async def test_functions_of_a_gevent_project_run_in_greenlets(servers, name):

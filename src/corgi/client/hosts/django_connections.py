@@ -36,6 +36,15 @@ def as_request(function: Callable[P, T]) -> Callable[P, T]:
     return partial(_call_as_request, function) if "django.db" in sys.modules else function
 
 
+def cover_default_executor(loop: asyncio.AbstractEventLoop, is_in_job: Callable[[], bool]) -> None:
+    """Treat each call that a job passes to the loop's default executor as a request, as that of ``asyncio.to_thread``.
+
+    This wraps the loop's method, once. The executor may be the application's, and a loop does not reveal it.
+    """
+    if getattr(loop.run_in_executor, "func", None) is not _run_in_executor and hasattr(loop, "__dict__"):
+        vars(loop)["run_in_executor"] = partial(_run_in_executor, loop.run_in_executor, is_in_job)
+
+
 class SharedThread:
     """The one thread in which the asynchronous ORM and ``sync_to_async`` serve all coroutines.
 
@@ -56,6 +65,12 @@ class SharedThread:
             self._check = asyncio.create_task(in_thread(_close_if_broken), context=self._context.copy())
         if self._check is not None and not self._check.done():
             await asyncio.sleep(0)  # its first step queues the call
+
+
+def _run_in_executor(
+    run: Callable[..., T], is_in_job: Callable[[], bool], executor: object, func: Callable[..., object], *args: object
+) -> T:
+    return run(executor, as_request(func) if executor is None and is_in_job() else func, *args)
 
 
 def _call_as_request(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

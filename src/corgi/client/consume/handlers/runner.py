@@ -237,6 +237,7 @@ class HandlerRunner:
         # Under gevent, that thread would be a greenlet beside this loop: useless to the ORM, and blocking the exit.
         if options.supervised is not None and django_connections.is_configured() and not DaemonPool.start_greenlet:
             self._django = django_connections.SharedThread()
+            django_connections.cover_default_executor(self._loop, in_handler.get)
         if callable(handler):
             self._handler = future_safe(handler) if options.threads else handler
             self._passes_results = self._exactly_once and takes_results(handler)
