@@ -13,6 +13,7 @@ import pydantic
 import pytest
 from app_support import app_of, working
 from pydantic.json_schema import SkipJsonSchema
+from typing_extensions import TypeAliasType
 
 import corgi
 from corgi.base import levels
@@ -147,6 +148,7 @@ CHARGE = Charge(cents=5, at=datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"
         (Charge, Charge | Refund, Charge(cents=5)),
         (Charge | Refund, Credit | Refund | Charge, Charge(cents=5)),
         (dict[str, list[Charge]], dict[str, list[Refund | Charge | None]], {"a": [CHARGE]}),
+        (Charge, TypeAliasType("Entry", Refund | Charge), CHARGE),
         (datetime, str | datetime, CHARGE.at),
         (str, datetime | str, "2027-01-01T00:00:00Z"),
     ],

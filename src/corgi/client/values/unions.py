@@ -146,17 +146,16 @@ def _names(annotation: Any) -> tuple[str, ...]:
     return tuple(dict.fromkeys(getattr(one, "__name__", "...") for one in _mentioned(annotation)))
 
 
-def _narrowed(annotation: Any, names: tuple[str, ...]) -> Any:
+def _narrowed(annotation: Any, names: tuple[str, ...], aliases: tuple[Any, ...] = ()) -> Any:
     """Return an annotation whose unions have only the members with these names, in this order."""
     origin, arguments = get_origin(annotation), get_args(annotation)
-    if origin is None and hasattr(annotation, "__value__"):
-        with suppress(RecursionError):
-            return _narrowed(annotation.__value__, names)
+    if origin is None and hasattr(annotation, "__value__") and annotation not in aliases:
+        return _narrowed(annotation.__value__, names, (*aliases, annotation))
     if origin is None or origin is Literal or not arguments:
         return annotation
     if origin is Annotated:
-        return origin[_narrowed(arguments[0], names), *arguments[1:]]
-    members = [_narrowed(one, names) for one in arguments]
+        return origin[_narrowed(arguments[0], names, aliases), *arguments[1:]]
+    members = [_narrowed(one, names, aliases) for one in arguments]
     if origin in (Union, UnionType):
         kept = [one for one in members if set(_names(one)).issubset(names)]
         origin, members = Union, sorted(kept, key=lambda one: names.index(_names(one)[0])) or members
