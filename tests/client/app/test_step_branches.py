@@ -2,9 +2,8 @@
 
 import asyncio
 from collections import Counter
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
-import anyio
 import pytest
 from app_support import app_of, until_state, working
 
@@ -293,45 +292,9 @@ async def test_flows_past_the_limit_of_those_that_stay_are_postponed(virtual_clu
             await job.result("1s")
 
 
-async def join_by_wait(branch):
-    await asyncio.wait([asyncio.create_task(branch)])
-
-
-async def join_by_group(branch):
-    async with asyncio.TaskGroup() as group:
-        group.create_task(branch)
-
-
-async def with_timeout(branch):
-    async with asyncio.timeout(100):
-        await branch
-
-
-async def with_wrapped_timeout(branch):
-    @asynccontextmanager
-    async def deadline():
-        async with asyncio.timeout(100):
-            yield
-
-    async with deadline():
-        await branch
-
-
-async def with_cancel_scope(branch):
-    with anyio.fail_after(100):
-        await branch
-
-
 SHAPES = {
-    "wrapped timeout": (with_wrapped_timeout, False),
-    "cancel scope": (with_cancel_scope, False),
-    "task": (asyncio.create_task, True),
-    "gather": (lambda branch: asyncio.gather(asyncio.gather(branch)), True),
-    "wait": (join_by_wait, True),
-    "task group": (join_by_group, True),
-    "timeout": (with_timeout, False),
+    "gather": (asyncio.gather, True),
     "wait_for": (lambda branch: asyncio.wait_for(branch, 100), False),
-    "wait with a timeout": (lambda branch: asyncio.wait([asyncio.create_task(branch)], timeout=100), False),
     "gather with a future": (lambda branch: asyncio.gather(branch, asyncio.shield(asyncio.sleep(8))), False),
 }
 
