@@ -32,6 +32,7 @@ BACKOFF = "backoff"  # the state of a failed try that its step repeats by itself
 STORED = "stored"  # the state of a FAILURE that only the retry of a dead letter repeats
 OF_WAIT = "wait"  # the state of a PASSED or a CANCELLED after which the leader refuses values
 IN_TIME = "in time"  # the state of a SENT that the leader has compared with its wait's timeout
+BY_TIME = "by time"  # the state of a SLEEP that ends before the first entry which is later than it
 FORMAT = 1  # of the journals that this release's workers understand: those with ``DECISIONS``
 
 assert TOPIC_NAME_MAX <= TEXT_CHARACTERS_MAX
@@ -42,7 +43,7 @@ class EntryKind(IntEnum):
 
     STEP = 1  # name, value; number: its duration in ms
     FAILURE = 2  # name, text, generation: a retry repeats this try; number: the run of the failed attempt; state
-    SLEEP = 3  # name; number: its duration in ms
+    SLEEP = 3  # name, state; number: its duration in ms
     WAIT = 4  # name, generation; number: its timeout in ms, or -1; a call has one while retried children run
     # A second WAIT of one generation has the time that is left, and only lets the leader accept values again.
     ELAPSED = 5  # name, generation: the sleep or the timeout is over

@@ -7,7 +7,7 @@ from functools import cache, lru_cache, partial
 from math import isfinite
 from numbers import Integral, Real
 from types import UnionType
-from typing import Any, Generic, Literal, TypeVar, cast, get_origin
+from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args, get_origin
 
 import msgspec
 
@@ -93,7 +93,8 @@ class _TypedCodec(Codec[V]):
     __slots__ = ("_encoders", "_is_exact", "_with_offsets")
 
     def __init__(self, type_: Any, format_: Format) -> None:
-        name = getattr(type_, "__name__", str(type_))
+        named = get_args(type_)[0] if get_origin(type_) is Annotated else type_
+        name = getattr(named, "__name__", str(named))
         module: Any = msgspec.json if format_ == "json" else msgspec.msgpack
         try:
             with DECODER_LOCK:

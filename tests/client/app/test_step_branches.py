@@ -365,6 +365,25 @@ async def test_replay_lets_only_the_timeouts_of_the_first_run_end(virtual_cluste
     assert paths == {(None, "ada", False)}
 
 
+@pytest.mark.parametrize(("sent_s", "winner"), [(5, "paid"), (15, "late")])
+async def test_race_is_decided_by_time_while_no_worker_runs(virtual_cluster, sent_s, winner):
+    app = app_of(virtual_cluster)
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> str:
+        sleeps = {"later": job.sleep("later", "12s"), "late": job.sleep("late", "10s")}
+        return (await job.race("race", paid=job.wait_for("paid", str, timeout=None), **sleeps))[0]
+
+    job = await flow.submit()
+    async with working(app):
+        await until_state(job, "waiting")
+    await asyncio.sleep(sent_s)
+    await job.send("paid", "ada")
+    await asyncio.sleep(20)
+    async with working(app):
+        assert await job.result() == winner
+
+
 async def test_functions_timeout_continues_after_its_last_wait_is_cancelled(virtual_cluster):
     app = app_of(virtual_cluster)
 

@@ -107,7 +107,8 @@ async def test_retry_does_not_revive_a_compensated_saga(virtual_cluster, kind):
             await retry(app, function)
         totals = await app.run(until_idle=True)
         assert (totals.retried, totals.handled) == (0, 0)
-    assert "the bank is down" in (await failure_of(job)).error
+    error = (await failure_of(job)).error
+    assert ("the bank is down" in error, "no retry repeats 'charge'" in error) == (True, True)
     assert bank.effects == ["declined", "released"]
 
 

@@ -327,6 +327,27 @@ def test_failed_step_in_a_thread_is_retried_unless_its_branch_has_gone_on(corgi_
     assert runs == {"caught": 1, "flaky": 2, "fine": 1}
 
 
+def test_step_that_fails_beside_a_waiting_thread_is_retried(corgi_embedded):
+    app, mails = corgi.App("shop"), []
+
+    def ask(job) -> None:
+        mails.append(1)
+        if len(mails) == 1:
+            eventually_sync(lambda: "approval" in states(flow.sync.job(job.id))[1])
+            raise ConnectionError
+        flow.sync.job(job.id).send("approval", "ada")
+
+    @app.job(attempts=2, backoff="1ms")
+    def flow(job: corgi.Context) -> list[str | None]:
+        return job.sync.gather(
+            lambda: job.sync.step("ask", ask, job), lambda: job.sync.wait_for("approval", str, timeout=None)
+        )
+
+    job = flow.sync.submit()
+    with worker_of(app):
+        assert job.result(PATIENCE_S) == [None, "ada"]
+
+
 def test_cancellation_ends_a_thread_that_stays(corgi_embedded):
     app, ended = corgi.App("shop"), threading.Event()
 
@@ -381,7 +402,5 @@ def test_error_beside_a_waiting_thread_fails_the_attempt(corgi_embedded, source)
             fail_in("finally")
 
     job = flow.sync.submit()
-    corgi_embedded.run_until_idle_sync(app)
-    job.send("approval", 1)
     corgi_embedded.run_until_idle_sync(app)
     assert job.status().error == f"ConnectionError: {source}"

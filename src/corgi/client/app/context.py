@@ -159,7 +159,8 @@ class Context:
             *arguments: Its arguments, which are not stored.
             **options: `returns` is the type of the value, by default the annotation of `work`. With `attempts`, the
                 step retries by itself, after `backoff` and `backoff_max` as in `App.job`, and its last error is final.
-                So are those of the classes in `final`. After `timeout`, one try raises `TimeoutError`.
+                So are those of the classes in `final`. After `timeout`, one try raises `TimeoutError`,
+                although its thread cannot be stopped.
 
         Raises:
             CorgiError: `invalid-step`, `invalid-argument`, `too-many-steps`, `record-too-large` or `codec`, which are
@@ -311,7 +312,7 @@ class BlockingContext:
         )
 
     def gather(self, *branches: Callable[[], R]) -> list[R]:
-        """Call each function in its own thread. When all end, return their values or raise the first error."""
+        """Call each function in its own thread. Return their values, or raise the first one's error."""
         if (attempt := self._context._attempt) is not None:
             return self._run(attempt.threads.gather(branches))
         with concurrent.futures.ThreadPoolExecutor(max(len(branches), 1)) as pool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Literal
@@ -99,6 +100,7 @@ class Journal:
         self._successes: dict[str, Entry] = {}  # by token, of the children that have succeeded after a failure
         self._values: dict[str, list[Entry]] = {}
         self._children: dict[tuple[str, int], list[tuple[int, int, bytes]]] = {}
+        self._times: list[int] = []  # by position, the latest time so far
         self._failures: dict[str, Entry] = {}  # the latest of each name
         self._cancelled: set[str] = set()
         self._cancellations: dict[tuple[str, int], Entry] = {}  # by name and use, the first that is not void
@@ -107,6 +109,7 @@ class Journal:
     def add(self, entry: Entry) -> None:
         kind, name, position = entry.kind, entry.name, self.count
         self.count += 1
+        self._times.append(max(entry.time_ms, self._times[-1]) if self._times else entry.time_ms)
         self.size += entry.size
         if kind in flows.ARRIVALS:
             self.arrivals += 1
@@ -173,6 +176,15 @@ class Journal:
     def position(self, entry: Entry | None) -> int:
         """Return the number of entries before one that counts. Any other comes after all."""
         return self._positions.get(id(entry), self.count)
+
+    def end_of_sleep(self, sleep: Entry) -> float | None:
+        """Return the position of a sleep's end. So a value that has come later loses, even if no worker was running."""
+        elapsed = self.get(EntryKind.ELAPSED, sleep.name)
+        if sleep.state == flows.BY_TIME:
+            later = bisect_right(self._times, sleep.time_ms + sleep.number, self.position(sleep) + 1)
+            if later < self.count and later <= self.position(elapsed):
+                return later - 0.5
+        return None if elapsed is None else self.position(elapsed)
 
     def generation_of(self, name: str) -> int:
         """Return the latest try of a call or a wait."""
@@ -257,7 +269,9 @@ class Journal:
             return msgspec.structs.replace(self._call(call), state="waiting", ended=None)
         if (sleep := self.get(EntryKind.SLEEP, name)) is not None:
             due = as_datetime(sleep.time_ms + sleep.number)
-            return JobStep(name, "sleep", "succeeded" if elapsed else "waiting", _time(sleep), _time(elapsed), due)
+            if name in self._cancelled or self.end_of_sleep(sleep) is None:
+                return JobStep(name, "sleep", "waiting", _time(sleep), None, due)
+            return JobStep(name, "sleep", "succeeded", _time(sleep), _time(elapsed) or due, due)
         if (wait := self.get(EntryKind.WAIT, name, generation)) is not None:
             sent = None if name in self._cancelled else self.received(name, generation)
             state: StepState = "succeeded" if sent else "timed_out" if elapsed else "waiting"

@@ -206,9 +206,9 @@ class Flow:
             self._idleness.follow_journal()
             await self.turns.wait(operation.branch, wait, left_ms / 1000 + 0.001)
 
-    async def receive(self, operation: Operation, position: int) -> None:
+    async def receive(self, operation: Operation, position: float, due_ms: float = 0) -> None:
         """Return when the function may have the outcome at this position."""
-        await self.turns.receive(operation.branch, position)
+        await self.turns.receive(operation.branch, position, due_ms)
         self._setbacks.latest = None
 
     def receives_at_once(self, operation: Operation) -> bool:
@@ -427,6 +427,9 @@ class Flow:
                 entries = [one for one in entries if one.kind != EntryKind.CANCELLED or self._is_noted(one)]
                 await self._append([*entries, *self._unreceived_entries(is_letter=is_final or is_last())])
         return is_final
+
+    def explanation(self, error: Exception) -> str:
+        return self._setbacks.explanation(error)
 
     def _unreceived_entries(self, *, is_letter: bool) -> Iterator[Entry]:
         """Yield the entries by which a retry repeats the operations that fail without the function seeing it."""

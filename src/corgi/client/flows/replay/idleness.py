@@ -157,7 +157,8 @@ class Idleness:
             _ = self._flow.spawn(evict())
 
     def _awaited(self) -> int:
-        missing = [wait.missing() for wait in self._flow.turns.waits.values() if wait.missing is not None]
+        waits = self._flow.turns.waits.values()
+        missing = [wait.missing() for wait in waits if wait.missing is not None and not wait.is_sleep]
         return max(min(missing), 1) if missing else 0
 
     def _postponement_s(self) -> float:

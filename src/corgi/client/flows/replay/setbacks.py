@@ -158,6 +158,15 @@ class Setbacks:
             for one in leaves(error)
         )
 
+    def explanation(self, error: BaseException) -> str:
+        """Return why no retry helps against an error, if that is because the function has gone past its cause."""
+        behind = {id(one) for one in _causes(error, set())}
+        past = next((one for one in self._all if one.is_past and id(one.error) in behind), None)
+        if past is None:
+            return ""
+        remedy = "; to try it again first, give it attempts=" if past.kind == EntryKind.STEP else ""
+        return f" (no retry repeats {past.name!r}, because the flow took a step after its failure{remedy})"
+
     def clear(self) -> None:
         """Free the exceptions, whose tracebacks refer to the function's frames."""
         for setback in self._all:

@@ -106,7 +106,8 @@ class Steps:
             if flow is not None and flow.interruption is not None and _follows_interruption(flow, error):
                 return None
             if isinstance(error, Exception) and await self._is_final(error) and not isinstance(error, Rejected):
-                raise FinalError(error_text(leaves(error)[0])) from error
+                why = "" if flow is None else flow.explanation(error)
+                raise FinalError(error_text(leaves(error)[0]) + why) from error
             raise
         return returned
 

@@ -17,6 +17,7 @@ from corgi.client.flows.replay.errors import Interrupted, StepError
 from corgi.client.flows.replay.shapes import Work, work_of_thread
 
 T = TypeVar("T")
+FAILED_CHECK_S = 0.02  # between two checks of the threads beside one that has failed
 _running: set[asyncio.Task[Any]] = set()  # an event loop refers to its tasks only weakly
 
 
@@ -74,6 +75,7 @@ class Threads:
         self._branches = branches
         self._met_foreign = met_foreign
         self._known: dict[threading.Thread, Branch] = {}
+        self._operations: dict[Branch, asyncio.Task[Any]] = {}  # the current one of each thread
 
     def adopt(self, branch: Branch) -> None:
         """Make the calling thread this branch."""
@@ -91,12 +93,15 @@ class Threads:
             branch = known or self._branches.foreign(*cast("Work", foreign))
             branch.is_thread = True
             thread_branch.set(branch)
+            self._operations[branch] = cast("asyncio.Task[Any]", asyncio.current_task())
             try:
                 return Outcome(await operation)
             except asyncio.CancelledError:
                 return Outcome(error=Interrupted())
             except BaseException as error:  # noqa: BLE001 - the thread raises it
                 return Outcome(error=error)
+            finally:
+                del self._operations[branch]
 
         def ended(task: asyncio.Task[Outcome]) -> None:
             _running.discard(task)
@@ -118,10 +123,14 @@ class Threads:
         return value
 
     async def gather(self, works: Sequence[Callable[[], T]]) -> list[T]:
-        """Run each function as a branch in its own thread. Threads have no order, so positions decide the error."""
+        """Run each function as a branch in its own thread.
+
+        Threads have no order. So after an error the others run until they end or wait, and positions decide the error.
+        """
         branches, parent = self._branches, self._branches.current()
         pool = handler_pool(max(len(works), 1), "corgi-branch")
         running = {branches.begin(Branch(branches, parent)): work for work in works}
+        over: asyncio.Future[None] = self._loop.create_future()  # all have ended, or one has failed
 
         def run(branch: Branch, work: Callable[[], T]) -> Outcome:
             self.adopt(branch)
@@ -129,16 +138,30 @@ class Threads:
 
         def end(branch: Branch, future: asyncio.Future[Outcome]) -> None:
             del running[branch]
-            parent.is_parked = bool(running)
-            branches.end(branch, has_returned=not future.cancelled() and future.result().error is None)
+            has_returned = not future.cancelled() and future.result().error is None
+            if not (over.done() or (running and has_returned)):
+                parent.is_parked = False
+                over.set_result(None)
+            branches.end(branch, has_returned=has_returned)
 
         futures = []
         for branch, work in running.items():
             futures.append(asyncio.wrap_future(pool.submit(copy_context().run, run, branch, work)))
             futures[-1].add_done_callback(partial(end, branch))
         pool.shutdown(wait=False)
-        parent.is_parked = bool(running)
-        outcomes = await asyncio.gather(*futures)
-        if any(isinstance(outcome.error, Interrupted) for outcome in outcomes):
-            raise asyncio.CancelledError
-        return [outcome.unwrapped() for outcome in outcomes]
+        if running:
+            parent.is_parked = True
+            await over
+        while running:
+            self._cancel_waits_below(parent)
+            await asyncio.wait(futures, timeout=FAILED_CHECK_S)
+        errors = [error for future in futures if (error := future.result().error) is not None]
+        if errors:
+            raise next((error for error in errors if not isinstance(error, Interrupted)), errors[0])
+        return [future.result().value for future in futures]
+
+    def _cancel_waits_below(self, parent: Branch) -> None:
+        below = [one for one in self._branches.live if one is not parent and parent in one.with_ancestors()]
+        if all(branch.is_parked for branch in below):
+            for branch in [one for one in below if one.in_operation]:
+                self._operations[branch].cancel()

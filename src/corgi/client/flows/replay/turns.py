@@ -32,11 +32,15 @@ Future = asyncio.Future[None]
 
 
 class Wait(NamedTuple):
-    """``missing`` returns the least number of entries that can end it, or 0 once they are there."""
+    """``missing`` returns the least number of entries that can end it, or 0 once they are there.
+
+    Any entry can end a sleep, but none needs to wake its job.
+    """
 
     missing: Callable[[], int] | None
     due_ms: float
     has_children: bool = False
+    is_sleep: bool = False
 
 
 class Idleness(Protocol):
@@ -76,13 +80,13 @@ class Turns:
         self._is_reached = is_reached
         self._idleness = idleness
         self._parked: dict[Future, Branch] = {}
-        self._outcomes: list[tuple[int, int, Future]] = []  # a heap by position
+        self._outcomes: list[tuple[tuple[float, float], int, Future]] = []  # a heap
         self._starts: list[tuple[float, int, Future]] = []
         self._cancelled_before: dict[Future, Entry] = {}
         self._paused: dict[Future, list[tuple[asyncio.Timeout, float]]] = {}  # each with the seconds that are left
         self._numbers = count()
         self._reached = 0  # how many of the journal's own entries have been reached or passed over
-        self._seen_arrivals = 0
+        self._seen_count = self._seen_arrivals = 0
         self._seen_changes = self._quiet = self._restless = 0
         self._is_running = False
         self._patience: asyncio.TimerHandle | None = None
@@ -94,11 +98,11 @@ class Turns:
 
     # For operations
 
-    async def receive(self, branch: Branch, position: int) -> None:
-        """Return when the outcome at this position is next."""
+    async def receive(self, branch: Branch, position: float, due_ms: float = 0) -> None:
+        """Return when the outcome at this position is next. Sleeps with the same one end in their order."""
         if not self.may_continue(branch):
             position = -1 if branch.is_thread else position  # it waits only for the attempt's slot
-            heappush(self._outcomes, (position, next(self._numbers), future := self._loop.create_future()))
+            heappush(self._outcomes, ((position, due_ms), next(self._numbers), future := self._loop.create_future()))
             await self._park(branch, future)
 
     async def start(self, branch: Branch, due_ms: float = inf) -> None:
@@ -127,13 +131,18 @@ class Turns:
     def changed(self) -> None:
         """Note that a branch has run, or that the journal or ``active`` has changed."""
         self.changes += 1
-        if self._seen_arrivals != self._journal.arrivals:
-            self._seen_arrivals = self._journal.arrivals
-            for future in [one for one, wait in self.waits.items() if wait.missing is not None and not wait.missing()]:
-                self._resume(future)
+        if self._seen_count != self._journal.count:
+            self._end_waits()
         if self._parked and not (self._is_running or self.is_closed):
             self._is_running, self._restless = True, 0
             self._loop.call_soon(self._await_quiet)
+
+    def _end_waits(self) -> None:
+        has_arrivals = self._seen_arrivals != self._journal.arrivals
+        self._seen_count, self._seen_arrivals = self._journal.count, self._journal.arrivals
+        waits = [(future, wait.missing) for future, wait in self.waits.items() if has_arrivals or wait.is_sleep]
+        for future in [future for future, missing in waits if missing is not None and not missing()]:
+            self._resume(future)
 
     def close(self) -> None:
         self.is_closed = True
@@ -230,7 +239,7 @@ class Turns:
         return own[self._reached] if self._reached < len(own) else None
 
     def _is_held_up_at(self, position: int) -> bool:
-        return not self._outcomes or self._outcomes[0][0] > position
+        return not self._outcomes or self._outcomes[0][0][0] > position
 
     def _passes_over(self, entry: Entry) -> bool:
         """Apply rule 4. A lock may be held by a branch whose new work waits."""

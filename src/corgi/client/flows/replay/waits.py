@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.flows import BY_TIME, Entry, EntryKind
 from corgi.client.flows.replay.errors import WaitTimeoutError
 from corgi.client.flows.replay.flow import Flow, Operation, decoded, unfit
 from corgi.client.flows.replay.turns import Wait
@@ -20,11 +20,19 @@ async def sleep(flow: Flow, name: str, duration_ms: Callable[[], int]) -> None:
     with flow.operation(name, EntryKind.SLEEP) as operation:
         await flow.load()
         await flow.reach(operation, 0)
-        begun = await flow.begin(operation, lambda: Entry(EntryKind.SLEEP, name, number=duration_ms()))
-        if flow.journal.get(EntryKind.ELAPSED, name) is None:
-            await flow.wait(operation, Wait(None, 0 if flow.skips.sleeps else _due_ms(begun)))
+        journal = flow.journal
+        begun = await flow.begin(operation, lambda: Entry(EntryKind.SLEEP, name, None, duration_ms(), state=BY_TIME))
+
+        def missing() -> int:
+            return int(journal.end_of_sleep(begun) is None)
+
+        await flow.wait(operation, Wait(missing, 0 if flow.skips.sleeps else _due_ms(begun), is_sleep=True))
+        if missing() and begun.state == BY_TIME:  # an entry of another branch can end it before this one is stored
+            flow.spawn_active(flow.update(Entry(EntryKind.ELAPSED, name)))
+            await flow.wait(operation, Wait(missing, inf, is_sleep=True))
+        elif missing():
             await _elapse(flow, operation, begun)
-        await flow.receive(operation, flow.journal.position(flow.journal.get(EntryKind.ELAPSED, name)))
+        await flow.receive(operation, cast("float", journal.end_of_sleep(begun)), _due_ms(begun))
 
 
 async def wait_for(flow: Flow, name: str, type_: ValueType, timeout_ms: Callable[[], int]) -> Any:
