@@ -7,12 +7,7 @@ READY := $(VENV)/.ready-$(shell pwd -P | cksum | cut -d" " -f1)
 WORKERS = 3
 long: WORKERS = 4
 PYTEST_FLAGS ?= -n $(WORKERS) --dist worksteal
-# The supported interpreters, oldest first, as commands or paths.
-PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 export PYTHON
-# The targets that `make pythons` runs on each of them.
-TARGETS = test
-NEWEST_PYTHON = 3.15
 # A part of `make campaign` starts no test after this time.
 MINUTES ?= 55
 RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 --module-times=build/module-times/$@.txt
@@ -26,11 +21,11 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels seed-search release-checks release clean
+.PHONY: help venv test everything long integration check fast lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels seed-search release-checks release clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Settings: PYTHON=python3.12 (for a new .venv), PYTEST_FLAGS='-n 3 --dist worksteal', HYPOTHESIS_PROFILE=quick|default|deep"
+	@echo "Settings: PYTHON=python3.15 (for a new .venv), PYTEST_FLAGS='-n 3 --dist worksteal', HYPOTHESIS_PROFILE=quick|default|deep"
 
 venv: $(READY) ## Create .venv, or bring it up to date
 
@@ -44,8 +39,8 @@ test: $(READY) ## Run every check, the fast tests and one real pass through each
 	$(RUN_TESTS) -m "smoke or not long and not integration and not extended"; tested=$$?; \
 	$(AWAIT_LINT)
 
-everything: ## Run make test, long, compat, newest and integration
-	@$(MAKE) --no-print-directory --keep-going test long compat newest integration
+everything: ## Run make test, long, compat and integration
+	@$(MAKE) --no-print-directory --keep-going test long compat integration
 
 long: $(READY) ## Run the long tests, which need only Python
 	@$(COMPILE_TESTS) || true
@@ -61,17 +56,6 @@ check: $(READY) ## Run every check and the fast tests, in two minutes: for each 
 
 fast: $(READY) ## Run only the fast tests, with fewer random cases
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended" $(ARGS)
-
-newest: ## Run the fast tests on the newest supported Python, and install it if necessary
-	@python=$$(sh tools/find-python.sh $(NEWEST_PYTHON)) && \
-	$(MAKE) --no-print-directory fast PYTHON="$$python" VENV=build/venv-newest
-
-pythons: ## Run make test on each of PYTHONS, or more: make pythons TARGETS="test long"
-	@for python in $(PYTHONS); do "$$python" --version || exit; done
-	@for python in $(PYTHONS); do \
-	    version=$$("$$python" -c 'import platform; print(platform.python_version())'); \
-	    $(MAKE) --no-print-directory $(TARGETS) PYTHON="$$python" VENV=build/venv-$$version || exit; \
-	done
 
 lint: $(READY) ## Run every check that runs no code: style, types, imports
 	$(BIN)/ruff check

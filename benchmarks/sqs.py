@@ -241,7 +241,7 @@ async def measure_faults(cluster: LocalCluster, mq: corgi.Corgi, port: int, seco
         while True:
             try:
                 return await http.sqs(action, QueueUrl=url, **members)
-            except (OSError, EOFError, RefusedError):
+            except OSError, EOFError, RefusedError:
                 http.close()
                 http.port = port
                 await asyncio.sleep(0.1)

@@ -15,6 +15,6 @@ def wait_until_gone(pids: Iterable[int]) -> None:
 def _runs(pid: int) -> bool:
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return not ("State:\tZ" in status and "Threads:\t1\n" in status)  # files stay open until the last thread ends

@@ -179,7 +179,7 @@ def text_of(path: Path) -> str:
     """Return the text of a file, or "" if the file is binary or missing."""
     try:
         return path.read_text(encoding="utf-8")
-    except (UnicodeDecodeError, FileNotFoundError):
+    except UnicodeDecodeError, FileNotFoundError:
         return ""
 
 

@@ -177,7 +177,6 @@ def test_full_wheel_has_every_file_of_the_client(client_wheel: Path, full_wheel:
 @pytest.mark.long
 def test_client_sdist_builds_the_same_wheel(client_wheel: Path, tmp_path: Path) -> None:
     with tarfile.open(build(ROOT / CLIENT, "sdist", tmp_path / "sdist")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(tmp_path / "source")
     [source] = (tmp_path / "source").iterdir()
     with zipfile.ZipFile(client_wheel) as direct, zipfile.ZipFile(build(source, "wheel", tmp_path / "out")) as again:

@@ -21,7 +21,7 @@ check_requirements() {
     for program in buildah podman debootstrap systemd-nspawn ip; do
         command -v $program > /dev/null || fail "$program is missing" "apt-get install --no-install-recommends $PACKAGES"
     done
-    command -v micromamba > /dev/null || fail "micromamba is missing" "install it; it provides the image's Python"
+    command -v micromamba > /dev/null || fail "micromamba is missing" "install it; it provides Python"
 }
 
 clean_up() {
@@ -39,8 +39,9 @@ check_image() {
 }
 
 check_unit() {
-    download_wheels unit-python "$(chroot "$work/debian" python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
     cp -a "$work/debian" "$run/machine"
+    rm -rf "$run/machine/usr/local"
+    cp -a "$work/python" "$run/machine/usr/local"
     mkdir "$run/machine/opt/corgi"
     cp -a "$run/source" "$run/machine/opt/corgi/source"
     cp "$checks" "$run/machine/opt/checks.sh"
@@ -54,7 +55,7 @@ check_unit() {
     machine=$!
     for _ in $(seq 120); do
         if grep -q "Reached target.*Basic System" "$run/boot.log"; then
-            nsenter --all --target "$(pgrep -P $machine)" env -i PATH=/opt/corgi/bin:/usr/sbin:/usr/bin HOME=/var/tmp \
+            nsenter --all --target "$(pgrep -P $machine)" env -i PATH=/opt/corgi/bin:/usr/local/bin:/usr/sbin:/usr/bin HOME=/var/tmp \
                 bash /opt/checks.sh unit
             return
         fi

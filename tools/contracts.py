@@ -24,7 +24,7 @@ class PureContract(Contract):
     forbidden = fields.SetField(subfield=fields.StringField())
     without = fields.SetField(subfield=fields.StringField(), required=False)
 
-    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+    def check(self, graph: ImportGraph, verbose: bool, **kwargs: object) -> ContractCheck:
         """Collect the shortest chain of imports from each offending module."""
         packages = sorted(cast("set[str]", self.packages))
         forbidden = sorted(cast("set[str]", self.forbidden))
@@ -51,7 +51,7 @@ class AcyclicContract(Contract):
 
     packages = fields.SetField(subfield=fields.StringField())
 
-    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+    def check(self, graph: ImportGraph, verbose: bool, **kwargs: object) -> ContractCheck:
         """Collect cycles that have no import in common."""
         packages = cast("set[str]", self.packages)
         modules = {module for module in graph.modules if any(_is_within(module, root) for root in packages)}

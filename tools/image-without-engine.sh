@@ -4,10 +4,10 @@
 # The caller sets three folders: $work keeps the downloads, $store the images, and the temporary $run has the source
 # in $run/source.
 
-# Debian's system is the base of the image and the unit's machine. The image has the Containerfile's Python.
+# Debian's system is the base of the image and the unit's machine. Both have the Containerfile's Python.
 download() {
     if [ ! -e "$work/debian.done" ]; then
-        debootstrap --variant=minbase --include=systemd,dbus,python3,python3-venv,python-is-python3 bookworm "$work/debian"
+        debootstrap --variant=minbase --include=systemd,dbus bookworm "$work/debian"
         touch "$work/debian.done"
     fi
     download_wheels python "$(sed -n 's/^ARG PYTHON_IMAGE=python:\([0-9.]*\).*/\1/p' "$run/source/deploy/Containerfile")"

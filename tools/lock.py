@@ -13,7 +13,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 RESOLVER = "uv"
-OLDEST_PYTHON = "3.11"
+OLDEST_PYTHON = "3.15"
 HEADER = """\
 # {about}
 # Written by tools/lock.py from pyproject.toml; do not edit.

@@ -7,7 +7,7 @@ set -eu
 
 venv=$1
 ready=$2
-recent='import sys; sys.exit(sys.version_info < (3, 11))'
+recent='import sys; sys.exit(sys.version_info < (3, 15))'
 
 fail() {
     printf 'error: %s\n' "$1" >&2
@@ -21,22 +21,22 @@ choose_python() {
         command -v "$PYTHON" >/dev/null 2>&1 || fail "PYTHON=$PYTHON is not a command"
         "$PYTHON" -c 'pass' || fail "PYTHON=$PYTHON does not run"
         "$PYTHON" -c "$recent" ||
-            fail "PYTHON=$PYTHON is $("$PYTHON" --version 2>&1); Corgi needs Python 3.11 or newer"
+            fail "PYTHON=$PYTHON is $("$PYTHON" --version 2>&1); Corgi needs Python 3.15 or newer"
         printf '%s\n' "$PYTHON"
         return
     fi
-    for candidate in python3.11 python3.12 python3.13 python3.14 python3.15 python3; do
+    for candidate in python3.15 python3; do
         if "$candidate" -c "$recent" >/dev/null 2>&1; then
             printf '%s\n' "$candidate"
             return
         fi
     done
     if command -v python3 >/dev/null 2>&1; then
-        fail "Corgi needs Python 3.11 or newer; python3 is $(python3 --version 2>&1)" \
-            'install a newer one, or name it: make PYTHON=/path/to/python3.11'
+        fail "Corgi needs Python 3.15 or newer; python3 is $(python3 --version 2>&1)" \
+            'install a newer one, or name it: make PYTHON=/path/to/python3.15'
     fi
-    fail 'Corgi needs Python 3.11 or newer, and none was found' \
-        'on Debian: apt-get install python3.11 python3.11-venv'
+    fail 'Corgi needs Python 3.15 or newer, and none was found' \
+        'sh tools/find-python.sh 3.15 installs one with micromamba, and prints its path'
 }
 
 create() {

@@ -71,11 +71,6 @@ class Result(NamedTuple):
     seconds: int
 
 
-def _other_python(version: str) -> Check:
-    find = f"python=$(sh tools/find-python.sh {version})"
-    return Check(f"python{version}", 3, (f'{find} && make pythons PYTHONS="$python"',), pages=EVERYTHING)
-
-
 def _model_seeds(first: int) -> str:
     return f'make model ARGS="--seed {first} --seeds {MODEL_SEEDS} --minutes inf"'
 
@@ -103,7 +98,6 @@ CHECKS = (
     Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
     Check("contract", 15, (CONTRACT,), pages=("docs/guides/steering-jobs.md",), tests=("tests/contract/*",)),
     Check("lowest", 5, ("make lowest",), pages=LOWEST_PAGES),
-    *map(_other_python, ("3.12", "3.13", "3.14", "3.15")),
     Check("kubernetes", 25, (KUBERNETES,), pages=(KUBERNETES_PAGE,), tests=("tests/real_kubernetes/*",)),
     Check("containers", 10, (CONTAINERS,), pages=GUIDES),
 )

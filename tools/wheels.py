@@ -21,10 +21,7 @@ PLATFORMS = {
 }
 OLDEST_MACOS = "15.0"  # google-re2 has no wheel for an older one
 # Wheels that their projects do not publish. None may be in requirements.txt.
-KNOWN_GAPS = {
-    ("macOS on ARM", "3.11"): {"gevent"},  # only for the tests
-    ("macOS on ARM", "3.13"): {"fastavro"},  # the extra `schemas`; the installation guide names this gap
-}
+KNOWN_GAPS: dict[tuple[str, str], set[str]] = {}
 PIN = re.compile(r"^(?P<requirement>(?P<name>[\w.-]+)==[^\\\n]+)", re.MULTILINE)
 
 

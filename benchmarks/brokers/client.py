@@ -35,7 +35,7 @@ class Client(Protocol):
     async def publish_one(self, topic: str, value: bytes) -> None:
         """Publish one message and wait for its acknowledgement. May raise one of ``retried``."""
 
-    def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes]]:
         """Yield the values of a topic with ``count`` messages from the start, committing progress to the broker.
 
         It never ends, and yields an empty list periodically while nothing arrives.

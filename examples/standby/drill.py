@@ -69,10 +69,10 @@ class Region:
         self._stack.callback(kill, process)
         return process
 
-    def follow(self, primary: "Region") -> None:
+    def follow(self, primary: Region) -> None:
         self._start(*CORGI, "mirror", "run", "--from", f"corgi://{primary.address}", "--cluster", self.address)
 
-    def is_protecting(self, primary: "Region") -> bool:
+    def is_protecting(self, primary: Region) -> bool:
         following = {topic.name for topic in self.mq.mirrors() if topic.state == "following"}
         return following == {topic.name for topic in primary.mq.topics.list()}
 

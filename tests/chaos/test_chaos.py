@@ -68,7 +68,7 @@ def test_run_passes_its_checks_and_writes_a_report(tmp_path: Path, capsys: pytes
 
 @pytest.mark.extended
 async def test_stopped_run_heals_and_reports_a_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def forgetful(*arguments: Any) -> AsyncGenerator[Drained, None]:
+    async def forgetful(*arguments: Any) -> AsyncGenerator[Drained]:
         first = True
         async for part in drain(*arguments):
             yield Drained(part.partition, part.records[1:]) if first else part

@@ -117,7 +117,7 @@ def test_wait_in_an_actor_ends_at_its_timeout(node: Node, broker: CorgiBroker, w
                 broker.join("default", timeout=100)
             else:
                 backend.get_result(waits.message(), block=True, timeout=100)
-        except (ResultTimeout, QueueJoinTimeout):
+        except ResultTimeout, QueueJoinTimeout:
             events.put("timed out")
 
     waits.send()

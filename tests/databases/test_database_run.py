@@ -212,7 +212,7 @@ AUTOCOMMIT_ARGUMENTS = [
     case(PSYCOPG, "autocommit", True),
     case(MYSQL, "autocommit", True),
     case(MYSQL, "autocommit", None),  # the server's default
-    *([case(SQLITE, "autocommit", True)] if sys.version_info >= (3, 12) else []),
+    case(SQLITE, "autocommit", True),
 ]
 
 

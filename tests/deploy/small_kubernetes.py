@@ -71,7 +71,7 @@ class Pod:
         port = {one["name"]: one["containerPort"] for one in container["ports"]}.get(request["port"], request["port"])
         try:
             return 200 <= self.request("GET", port, request["path"], tls=request["scheme"] == "HTTPS")[0] < 400
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def request(

@@ -97,7 +97,7 @@ class Site:
     def client(self, url: str, **options: Any) -> Any:
         return self._stack.enter_context(contextlib.closing(sqs_client(url, **options)))
 
-    def queue(self, *, fifo: bool = False, **attributes: Any) -> "Queue":
+    def queue(self, *, fifo: bool = False, **attributes: Any) -> Queue:
         return Queue.create(self.sqs, fifo=fifo, **attributes)
 
 
@@ -124,7 +124,7 @@ class Queue:
         self.arn = f"arn:aws:sqs:us-east-1:000000000000:{self.name}"
 
     @classmethod
-    def create(cls, sqs: Any, *, fifo: bool = False, **attributes: Any) -> "Queue":
+    def create(cls, sqs: Any, *, fifo: bool = False, **attributes: Any) -> Queue:
         given = {name: str(value) for name, value in attributes.items()} | ({"FifoQueue": "true"} if fifo else {})
         return cls(sqs, sqs.create_queue(QueueName=secrets.token_hex(5) + ".fifo" * fifo, Attributes=given)["QueueUrl"])
 

@@ -130,7 +130,7 @@ def agree(ours: Any, theirs: Any) -> bool:
     if isinstance(ours, dict) and isinstance(theirs, dict) and ours.keys() == theirs.keys():
         return all(agree(value, theirs[name]) for name, value in ours.items())
     if isinstance(ours, list) and isinstance(theirs, list) and len(ours) == len(theirs):
-        return all(map(agree, ours, theirs))
+        return all(map(agree, ours, theirs, strict=False))
     return ours == theirs or (ours, theirs) in SETTLED
 
 

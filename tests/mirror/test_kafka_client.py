@@ -72,7 +72,7 @@ class ScriptedBroker:
                 out = bytearray(correlation.to_bytes(4) + bytes(flexible))
                 write_body(response, version, out, flexible=flexible)
                 writer.write(len(out).to_bytes(4) + out)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             pass
         finally:
             writer.close()

@@ -124,7 +124,7 @@ class PossibleStates:
     def end(self, results):
         """Keep the states in which the calls have had these results."""
         branches = self._with_calls_applied(self._clock())
-        kept = [branch.state for branch in branches if all(map(_agrees, results, branch.results))]
+        kept = [branch.state for branch in branches if all(map(_agrees, results, branch.results, strict=False))]
         if not kept:
             names = " and ".join(type(call).__name__ for call in self._calls)
             allowed = {branch.results for branch in branches if NOT_APPLIED not in branch.results}

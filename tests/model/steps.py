@@ -232,7 +232,7 @@ class Together(Step):
         run.states.begin(self.parts())
         second = _after(self.after_ms, run.result_of, self.second, state)
         results = await asyncio.gather(run.result_of(self.first, state), second)
-        run.states.end(list(map(_without_count, self.parts(), results)))
+        run.states.end(list(map(_without_count, self.parts(), results, strict=False)))
 
 
 COMMON_STEPS = (Wait, Fault, During, Together, Outage, DuringOutage)

@@ -166,7 +166,7 @@ class Probe:
         self.answers: list[Answer] = []
 
     @classmethod
-    async def connect(cls, port: int, *, hello: bool = True, limit: int = 2**16) -> "Probe":
+    async def connect(cls, port: int, *, hello: bool = True, limit: int = 2**16) -> Probe:
         probe = cls(*await asyncio.open_connection(HOST, port, limit=limit))
         if hello:
             probe.session.hello("probe")

@@ -77,7 +77,7 @@ class Running:
         self.process.send_signal(signal_number)
         return self.process.wait(PATIENCE_S)
 
-    def __enter__(self) -> "Running":
+    def __enter__(self) -> Running:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -38,7 +38,6 @@ def level_of(release):
 def folder(release, tmp_path, monkeypatch):
     """A release's data folder, beside its backup. Nodes get the time of the recording, so that nothing has expired."""
     with tarfile.open(archive_path(release)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         for member in archive:
             archive.extract(member, tmp_path, set_attrs=False)
         recorded_s = int(archive.getmember("node/node.json").mtime)

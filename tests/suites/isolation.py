@@ -74,13 +74,13 @@ class Isolation:
             _drop_capabilities()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None, None, None]:
+    def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None]:
         self._watching = _is_isolated(item)
         _set_environment(self._restricted if self._watching else self._full)
         return (yield)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_teardown(self) -> Generator[None, None, None]:
+    def pytest_runtest_teardown(self) -> Generator[None]:
         """Stop watching, because the shared fixtures of earlier integration tests may end now."""
         self._watching = False
         _set_environment(self._full)

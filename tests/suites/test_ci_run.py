@@ -16,12 +16,11 @@ echo "$*" >> calls
 echo "$*" | grep -qx "$FAILING" || exit 0
 [ "$(grep -cx "$FAILING" calls)" -gt "$FAILURES" ]
 """
-STAGES = ["test", "long", "newest", "compat", "integration ARGS=--require-programs"]
+STAGES = ["test", "long", "compat", "integration ARGS=--require-programs"]
 DOWNLOADS = {
     "venv": "the pinned requirements",
     "programs": "the test programs",
     "clients": "the clients",
-    "newest ARGS=.*": "the newest Python",
 }
 
 

@@ -172,7 +172,7 @@ async def main(rig: Rig) -> None:
             try:
                 async with rig.connect() as mq, asyncio.timeout(90):
                     await corner(mq)
-            except (corgi.CorgiError, TimeoutError):
+            except corgi.CorgiError, TimeoutError:
                 traceback.print_exc()
 
 

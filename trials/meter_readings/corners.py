@@ -200,7 +200,7 @@ async def main(rig: Rig) -> None:
                 print("==", corner.__name__)
                 try:
                     await asyncio.wait_for(corner(rig, mq), 60)
-                except (corgi.CorgiError, TimeoutError):
+                except corgi.CorgiError, TimeoutError:
                     traceback.print_exc()
 
 

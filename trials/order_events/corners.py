@@ -28,7 +28,7 @@ def attempt(call, *arguments, **options):
 
 
 class Reader:
-    def __init__(self, case: "Case", topics: list[str], options: dict) -> None:
+    def __init__(self, case: Case, topics: list[str], options: dict) -> None:
         self.seen, self.events = [], []
         config = {"bootstrap.servers": case.rig.servers, "group.id": case.name, "group.protocol": case.protocol}
         config |= {"auto.offset.reset": "earliest", "enable.auto.commit": False, "log_level": 0}

@@ -28,7 +28,7 @@ class Client(corgi_sdk.Client):
     async def publish_one(self, topic: str, value: bytes) -> None:
         await self._mq.publish(topic, value, key=next(self._keys))
 
-    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes]]:
         handled: list[bytes] = []
         stop = asyncio.Event()
 

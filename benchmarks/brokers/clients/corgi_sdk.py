@@ -69,7 +69,7 @@ class Client:
     async def publish_one(self, topic: str, value: bytes) -> None:
         await self._mq.publish(topic, value)
 
-    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes]]:
         async with self._mq.subscribe(topic, group=topic, start="earliest") as subscription:
             async for batch in subscription.batches():
                 yield [message.value or b"" for message in batch]

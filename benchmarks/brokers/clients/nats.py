@@ -89,7 +89,7 @@ class Client:
     async def publish_one(self, topic: str, value: bytes) -> None:
         await self._stream.publish(topic, value, timeout=1)
 
-    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes]]:
         """Use a push consumer, which is about three times as fast as ``fetch``."""
         came: list[Msg] = []
         some = asyncio.Event()

@@ -125,7 +125,7 @@ class Client:
         self._put(topic, value)
         await self._until_at_most(0, 1.0)
 
-    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes]]:
         channel = await self._open()
         came: list[bytes] = []
         last = 0

@@ -95,7 +95,7 @@ class Client:
         if outcome[0] is not None:
             raise KafkaException(outcome[0])
 
-    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes]]:
         group = f"{topic}-{secrets.token_hex(4)}"  # a new one, so that a topic can be read again
         settings = {"group.id": group, "auto.offset.reset": "earliest", "fetch.queue.backoff.ms": 10}
         consumer = Consumer({**self._common, **settings})

@@ -65,7 +65,7 @@ class Client:
 
     async def batches(
         self, topic: str, count: int, consumer: str = "reader", block_ms: int | None = 100
-    ) -> AsyncGenerator[list[bytes], None]:
+    ) -> AsyncGenerator[list[bytes]]:
         done: list[bytes] = []
         while True:
             with self._master.pipeline(transaction=False) as pipeline:

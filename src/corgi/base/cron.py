@@ -66,6 +66,6 @@ def _zone(name: str) -> tzinfo:
         if len(name) > ZONE_CHARACTERS_MAX or name == "localtime":  # which would differ between the nodes
             raise ValueError(name)
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         text = f"unknown time zone {name[:ZONE_CHARACTERS_MAX]!r}"
         raise CorgiError("invalid-argument", text, hint='use an IANA name such as "Europe/Oslo"') from None

@@ -15,5 +15,5 @@ def decode_or_none(decode: Callable[[D], T], data: D) -> T | None:
     """Return what a msgspec decoder makes of the data, or None if that is malformed."""
     try:
         return decode(data)
-    except (msgspec.DecodeError, ValueError):  # ValueError: invalid UTF-8
+    except msgspec.DecodeError, ValueError:  # ValueError: invalid UTF-8
         return None

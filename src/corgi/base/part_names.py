@@ -195,7 +195,7 @@ def likely_groups(name: str, prefixes: Iterable[str]) -> Iterator[str]:
         if slug.startswith(_NOT_IN_SLUG.sub("_", prefix)):
             first, *others = slug[len(prefix) :].split("_", _GUESSED_DOTS_MAX)
             for separators in product("._", repeat=len(others)):
-                yield prefix + first + "".join(map(str.__add__, separators, others))
+                yield prefix + first + "".join(map(str.__add__, separators, others, strict=False))
 
 
 def source_of_letters(name: str, topics: Container[str]) -> str | None:

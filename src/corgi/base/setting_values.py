@@ -171,7 +171,7 @@ class GroupNames(Values):
             return tuple([name.strip() for name in text.split(",")])
         try:
             return msgspec.json.decode(text, type=tuple[str, ...])
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             return ()
 
 

@@ -22,9 +22,7 @@ def flags_class(struct: type[msgspec.Struct]) -> type:
     fields = [
         (key.name, _annotation(key, integer=key.name in integers), None) for key in describe_keys(struct).values()
     ]
-    made = dataclasses.make_dataclass("ConfigFlags", fields, frozen=True, kw_only=True)
-    made.__module__ = __name__  # Python 3.11 sets "types", and cyclopts does not expand standard library classes
-    return made
+    return dataclasses.make_dataclass("ConfigFlags", fields, frozen=True, kw_only=True)
 
 
 def _is_integer(annotation: Any) -> bool:

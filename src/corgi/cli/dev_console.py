@@ -54,7 +54,7 @@ def _listen(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host, port), family=family)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         say(f"port {port} is not available for the console: a free port is used instead")
         return socket.create_server((host, 0), family=family)
 

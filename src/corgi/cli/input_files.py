@@ -41,7 +41,7 @@ def check_encoding(name: str | None) -> None:
         return
     try:
         "".encode(name)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         hint = "use a name such as utf-16-le, cp1252 or latin-1"
         raise CorgiError("invalid-argument", f"--encoding {name!r} is not a text encoding", hint=hint) from None
 

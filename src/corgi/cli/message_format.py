@@ -92,7 +92,7 @@ def iso(timestamp: int) -> str:
     """Format milliseconds since the epoch as UTC. An out-of-range timestamp is shown as a number."""
     try:
         moment = datetime.fromtimestamp(timestamp / 1000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return str(timestamp)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{timestamp % 1000:03d}Z"
 

@@ -157,7 +157,7 @@ def pub(
     began = time.monotonic()
     try:
         run(work())
-    except (CorgiError, KeyboardInterrupt):
+    except CorgiError, KeyboardInterrupt:
         publisher.clear()
         publisher.count_all()
         if publisher.acknowledged or publisher.open:
@@ -244,7 +244,7 @@ class _Publisher:
         reader = _Reader(chunks)
         try:
             await self._publish_all(mq, reader)
-        except (CorgiError, asyncio.CancelledError):
+        except CorgiError, asyncio.CancelledError:
             with contextlib.suppress(TimeoutError):  # give in-flight messages a moment, so that they are counted
                 async with asyncio.timeout(DRAIN_S):
                     await mq.flush()

@@ -89,7 +89,8 @@ def verify(
         return reports, {group for one in (before, reports, after) for group in misplaced(one, location)}
 
     reports, elsewhere = _ask(cluster, work)
-    document = _document(reports) | {"checked": sum([report.checked for report in reports.values()])}
+    document = _document(reports)
+    document["checked"] = sum([report.checked for report in reports.values()])
     is_readable = document["ok"]
     _show(document | {"ok": is_readable and not elsewhere}, output)
     if is_readable and elsewhere:

@@ -122,7 +122,7 @@ def header_list(headers: Headers) -> list[Header]:
                 out.append((name, value))
             if name in IDENTITY:
                 has_identity = True
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise CorgiError("invalid-argument", f"headers must be a mapping or pairs, not {headers!r}") from None
     return without_identity(out) if has_identity else out
 

@@ -278,8 +278,8 @@ class Topic(Generic[V]):
             return Message("", item.partition, item.offset, item.timestamp, new.key, new.value, new.headers)
         if type(item) is tuple:
             key, value = pair_of(item)
-            data = None if value is None else self._codec.encode(value)
-            return message_with(data, key) if type(data) is Supplemented else (key, data)
+            data = None if value is None else self._codec.encode(cast("V", value))
+            return message_with(data, cast("Key", key)) if type(data) is Supplemented else (cast("Key", key), data)
         encoded = self._codec.encode(item)  # type: ignore[arg-type]
         return message_with(encoded, None) if type(encoded) is Supplemented else encoded
 

@@ -82,7 +82,7 @@ class ResultType(ValueType):
 def _is_json(data: bytes) -> bool:
     try:
         _ANY_JSON.decode(data)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return True
 

@@ -124,7 +124,7 @@ class CorgiBroker(AsyncBroker):
             priority=priority or None, delay=delay_s or None,
         )  # fmt: skip
 
-    async def listen(self) -> AsyncGenerator[bytes | AckableMessage, None]:
+    async def listen(self) -> AsyncGenerator[bytes | AckableMessage]:
         """Yield tasks. Taskiq ends the iteration when it stops, and acknowledges its running tasks later."""
         source = self._source = self._source or TaskSource(
             self._connection, self._topics, self._prefetch, self._options

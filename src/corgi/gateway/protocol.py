@@ -35,7 +35,7 @@ class LimitedProtocol(HttpToolsProtocol):
         if self.on_lost is not None:
             self.on_lost()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         # A head is fed in pieces, so that a large read does not count the body that follows it.
         while self._head_bytes is not None and len(data) > _PIECE_BYTES and self.transport.get_protocol() is self:
             self._feed(data[:_PIECE_BYTES])
@@ -62,7 +62,7 @@ class LimitedProtocol(HttpToolsProtocol):
             self.transport.abort()
         self._overdue = idle
 
-    def _feed(self, data: bytes) -> None:
+    def _feed(self, data: bytes | memoryview) -> None:
         if self.transport.is_closing():
             return
         if self._head_bytes is not None:

@@ -61,7 +61,7 @@ class JobFeed:
                 raise CorgiError("not-leader", "the leader changed while the job state was read")
             try:
                 changes = job_state.decode_changes(payload)
-            except (msgspec.DecodeError, ValueError):
+            except msgspec.DecodeError, ValueError:
                 raise CorgiError("malformed-frame", "the job state cannot be decoded") from None
             yield Page(changes, reply.restarted, reply.ends, reply.topics_version)
             self._token, first, more = reply.token, False, reply.more

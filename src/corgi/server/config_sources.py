@@ -143,7 +143,7 @@ def _parse(struct: type[msgspec.Struct], key: str, text: str, source: str) -> An
             return _parse_list(key, kind, text)
         with DECODER_LOCK:
             return msgspec.convert(text, annotation, strict=False)
-    except (msgspec.DecodeError, KeyError, RecursionError, UnicodeError):
+    except msgspec.DecodeError, KeyError, RecursionError, UnicodeError:
         shown = source if key in SECRET_KEYS else f"{source} = {text!r}"
         form = ", written as a JSON array" if isinstance(kind, types.VarTupleType) else ""
         raise _refuse(f"{shown}: expected {describe_keys(struct)[key].accepts}{form}") from None

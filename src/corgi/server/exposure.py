@@ -130,5 +130,5 @@ def _own_host(wildcard: str) -> str:
 def _resolve(host: str, family: socket.AddressFamily) -> list[str]:
     try:
         return [str(entry[4][0]) for entry in socket.getaddrinfo(host, None, family, socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []

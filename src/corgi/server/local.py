@@ -472,9 +472,9 @@ def stored(folder: Path) -> Stored | None:
         founders = range(1, min(int(existing["nodes"]), FOUNDERS_MAX) + 1)
         members = [int(node) for node in existing.get("members", founders)]
         return Stored(str(existing["cluster"]), members, int(existing["groups"]), bool(existing["made"]))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         raise CorgiError("invalid-configuration", f"{path} does not describe a local cluster") from None
 
 

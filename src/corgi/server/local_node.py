@@ -77,7 +77,7 @@ def restarted_pid(node: LocalNode) -> int:
                 platform.lock(lock.fileno(), shared=True)
             except BlockingIOError:
                 return int(lock.read(32))
-    except (OSError, ValueError):  # the folder is gone, or is just being locked
+    except OSError, ValueError:  # the folder is gone, or is just being locked
         pass
     return 0
 

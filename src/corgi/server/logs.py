@@ -44,7 +44,7 @@ def output_gauges() -> dict[str, float]:
 def _stderr_handler() -> logging.Handler:
     try:
         return BackgroundHandler(sys.stderr.fileno())
-    except (AttributeError, OSError, ValueError):  # it is closed, or was replaced by an object without a descriptor
+    except AttributeError, OSError, ValueError:  # it is closed, or was replaced by an object without a descriptor
         return logging.StreamHandler(sys.stderr)
 
 

@@ -150,7 +150,7 @@ class MetricsServer:
             address = (writer.get_extra_info("peername") or "?")[0]
             writer.write(await self.answer(request, stream.certificate, address, certificate_times(writer)))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
+        except asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError:
             pass  # the client does not speak HTTP, or does not read
         finally:
             self._open -= 1

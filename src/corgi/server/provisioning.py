@@ -120,7 +120,7 @@ def parse_invitation(content: bytes) -> Invitation:
     """Decode an invitation. It can name only the expected files. Raises CorgiError "invalid-argument"."""
     try:
         invitation = _decode_invitation(content)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         invitation = None
     if invitation is None or invitation.files.keys() != _INVITATION_FILES:
         hint = "create one with: corgi node invite --host HOST --ca DIR"

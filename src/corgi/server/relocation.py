@@ -27,7 +27,7 @@ def relocated(values: Mapping[str, Any], advertise: str, *, save: bool = True) -
     joined_at = next(member["address"] for member in complete["members"] if member["node"] == node)
     try:
         last_listen, last_address = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         last_listen, last_address = "", joined_at
     follows = listen and last_listen == last_address and not is_wildcard(parse_address(listen, what="listen").host)
     own = own_member(values, node, "", advertise or (listen if follows else last_address))

@@ -338,7 +338,11 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
         driver.tls.refresh()
         return unsafe_to_stop_reasons(node)
 
-    probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(stop_reasons)}
+    probes: dict[str, Callable[[], list[str]]] = {
+        "/livez": list,
+        "/readyz": probe(unready_reasons),
+        "/safe-to-stop": probe(stop_reasons),
+    }
 
     server = MetricsServer(
         lambda: samples(driver) if driver.running else (),

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import make_dataclass
 from datetime import UTC, datetime
 from itertools import product
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, TypeAliasType, TypedDict
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -13,7 +13,6 @@ import pydantic
 import pytest
 from app_support import app_of, working
 from pydantic.json_schema import SkipJsonSchema
-from typing_extensions import TypeAliasType
 
 import corgi
 from corgi.base import levels

@@ -96,10 +96,9 @@ SHAPES = {
     Shape.LOCKED: (semaphore,),
     Shape.BUSY: (cancel_scope, wait_with_a_timeout, timeout_around_a_wait, gather_with_a_future, background_task),
 }
-FACTORIES = [None, *filter(None, [getattr(asyncio, "eager_task_factory", None)])]
 
 
-@pytest.mark.parametrize("factory", FACTORIES)
+@pytest.mark.parametrize("factory", [None, asyncio.eager_task_factory])
 @pytest.mark.parametrize(("function", "shape"), [(one, shape) for shape, some in SHAPES.items() for one in some])
 async def test_shape_says_what_can_continue_a_function(function, shape, factory):
     branches, loop = Branches(), asyncio.get_running_loop()

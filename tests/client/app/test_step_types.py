@@ -1,6 +1,5 @@
 """The types that a step takes from the annotation of its function."""
 
-import sys
 from dataclasses import dataclass
 from decimal import Decimal
 from importlib import import_module
@@ -25,7 +24,7 @@ class Account:
     def copy(self) -> Self: ...
 
     @classmethod
-    def search(cls) -> "list[Self] | None": ...
+    def search(cls) -> list[Self] | None: ...
 
 
 @dataclass
@@ -34,8 +33,8 @@ class Savings(Account):
 
 
 def documented() -> Annotated[Decimal, {"unit": "euro"}]: ...
-def imported(path: "StrPath") -> "Sequence[identifiers.UUID]": ...
-def only_in_stubs() -> "StrPath": ...
+def imported(path: StrPath) -> Sequence[identifiers.UUID]: ...
+def only_in_stubs() -> StrPath: ...
 
 
 @pytest.mark.parametrize(
@@ -59,6 +58,6 @@ def test_unknown_type_is_refused_before_the_step_runs(work):
 
 
 def test_lazy_annotations_need_not_exist():
-    quote, names = '"' * (sys.version_info < (3, 14)), {"__name__": __name__}
-    exec(f"def count(path: {quote}Missing{quote}) -> {quote}Sequence[Account]{quote}: ...", names)  # noqa: S102
+    names = {"__name__": __name__}
+    exec("def count(path: Missing) -> Sequence[Account]: ...", names)  # noqa: S102
     assert type_of_step("a", names["count"], INFERRED).decode(b"[{}]") == [Account()]

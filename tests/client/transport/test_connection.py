@@ -40,7 +40,7 @@ async def port(serve: Serve) -> AsyncIterator[str]:
         writers.append(writer)
         try:
             await serve(reader, writer)
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()

@@ -46,7 +46,7 @@ def work(stop: threading.Event) -> None:
         try:
             with connect(url, proxy=None, open_timeout=LONG_S, ping_interval=None) as socket:
                 consume(socket, stop)
-        except (OSError, WebSocketException):
+        except OSError, WebSocketException:
             stop.wait(contract_http.RETRY_S)
 
 

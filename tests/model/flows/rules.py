@@ -192,10 +192,10 @@ class Flow:
             case "wait":
                 return value == self.seen.get(name) and (value == TIMED_OUT or value in self.offered[name])
             case "branches":
-                return all(map(self._allows, branches_of(name, operation), value))
+                return all(map(self._allows, branches_of(name, operation), value, strict=False))
             case "call" | "call_all":
                 places = [f"{name}/{position}" for position in range(len(operation[3:]))]
-                return len(value) == len(places) and all(map(self._allows_result, places, value))
+                return len(value) == len(places) and all(map(self._allows_result, places, value, strict=False))
         return value is None
 
     def _allows_result(self, place, value):

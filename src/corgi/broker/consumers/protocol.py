@@ -33,7 +33,7 @@ def topics_wanted(subscription: bytes) -> tuple[str, ...]:
         for _ in range(count):
             topic, at = _string(subscription, at)
             topics.append(topic)
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return ()
     return tuple(topics)
 
@@ -51,7 +51,7 @@ def topics_prefix(subscription: bytes, known: Iterable[bytes] = ()) -> bytes:
         count, at = _array(subscription, 2)
         for _ in range(count):
             _, at = _string(subscription, at)
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return b""
     return subscription[:at]
 
@@ -75,7 +75,7 @@ def partitions_assigned(assignment: bytes) -> tuple[tuple[str, int], ...]:
                 return ()
             found += [(topic, number) for (number,) in _I32.iter_unpack(assignment[at : at + 4 * partitions])]
             at += 4 * partitions
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return ()
     return tuple(found)
 

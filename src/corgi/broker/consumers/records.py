@@ -222,7 +222,7 @@ def decode_record(body: bytes) -> Stored | None:
             return _unpacked(found)
         if isinstance(found, _PackedClassic):
             return _unpacked_classic(found)
-    except (msgspec.DecodeError, ValueError, IndexError):
+    except msgspec.DecodeError, ValueError, IndexError:
         return None
     return found
 

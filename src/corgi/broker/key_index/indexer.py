@@ -289,7 +289,7 @@ class Indexer:
             if not (size := (yield from self._write(task, name, merge(runs)))):
                 return
             merged = Run.open(name, size, partial(self._files.read, name))
-        except (StalledRun, TimeoutError):
+        except StalledRun, TimeoutError:
             self._environment.add_to_counter("key_index_merge_stalls")
             merged = None
         if merged is None:

@@ -12,7 +12,7 @@ holds is reported as unconfirmed, and may still start.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, KeysView
 from typing import NamedTuple, cast
 
 from corgi.base.errors import NOT_LEADER
@@ -39,7 +39,7 @@ class _Revocation(NamedTuple):
     def concerns(self, worker: Worker) -> bool:
         if self.offsets is None:
             return bool(worker.out)
-        if not worker.out.keys().isdisjoint(self.offsets):
+        if not cast("KeysView[int]", worker.out.keys()).isdisjoint(self.offsets):
             return True
         return any(offset in self.offsets for offset in worker.cancelled.intersection(worker.continuing))
 

@@ -68,7 +68,7 @@ class QueryKind(Generic[Q, R]):
         """Decode a query. Raises CorgiError "malformed-frame"."""
         try:  # None is a valid query
             return self._question.decode(payload)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             raise CorgiError("malformed-frame", f"a query of kind {self.number} is malformed") from None
 
     def decode_rows(self, payload: memoryview) -> list[R]:

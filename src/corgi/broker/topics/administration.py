@@ -343,7 +343,7 @@ class Administration(Service):
         groups = groups[start:] + groups[:start]
         loads = combined_loads([self._figures(group) if balance and added else () for group in groups])
         leaders = [self.preferred_leader(group) if balance else NodeId(0) for group in groups]
-        candidates = list(map(Candidate, groups, leaders, loads))
+        candidates = list(map(Candidate, groups, leaders, loads, strict=False))
         existing = self._topics.groups_of_family((record.anchor, record.groups, record.first))
         return replace(record, placed=assign(existing, record.partitions, candidates))
 

@@ -24,7 +24,7 @@ READ_VALUES_MAX = 256
 STEP_BATCHES = 64  # about half a millisecond
 
 Provenances: TypeAlias = Callable[[Slot, Buffer], Callable[[int], Provenance]]
-Steps: TypeAlias = "Generator[list[Slot] | None, Sequence[Buffer | CorgiError], None]"
+Steps: TypeAlias = "Generator[list[Slot] | None, Sequence[Buffer | CorgiError]]"
 
 
 class _Piece(NamedTuple):

@@ -58,7 +58,7 @@ class Propose(NamedTuple):
 
 # An integer reports work, counted in index entries.
 Request: TypeAlias = Read | Propose | int
-Requests: TypeAlias = "Generator[Request, Buffer | None, None]"
+Requests: TypeAlias = "Generator[Request, Buffer | None]"
 
 
 class Progress:

@@ -30,7 +30,7 @@ FinishedState = Literal[
 
 ROUNDS_MAX = 10  # of one page; each traces at most as many jobs as the page holds
 _STATES = {state: state for state in get_args(FinishedState)}
-_BY_EVENT = _STATES | {"done": "succeeded", "passed": "unknown"}
+_BY_EVENT: dict[str, FinishedState] = _STATES | {"done": "succeeded", "passed": "unknown"}
 _ENDINGS = _BY_EVENT.keys() - {"failed"}
 _BY_REPORT = _STATES | {"no_result": "succeeded"}
 

@@ -180,7 +180,7 @@ async def _plan(mq: Cluster) -> Plan | None:
 
     try:
         return await asyncio.wait_for(mq.nodes.plan(), PLAN_S)
-    except (TimeoutError, CorgiError):
+    except TimeoutError, CorgiError:
         return None
 
 

@@ -59,7 +59,7 @@ class RedrivenLetters:
             if not reply.more:
                 return tuple(found)
 
-    async def chunks(self, after: Sequence[int] = (-1, -1)) -> AsyncGenerator[list[Message[bytes]], None]:
+    async def chunks(self, after: Sequence[int] = (-1, -1)) -> AsyncGenerator[list[Message[bytes]]]:
         """Yield the letters that follow a partition and offset. Each chunk is from one partition."""
         topics, source = Topics(self._shell), self._source.encode()
         for partition in range(max(after[0], 0), self.route.partitions):

@@ -484,7 +484,7 @@ class Tokens:
         """Revoke a token by its id, and close its connections. Raises CorgiError "unknown-token"."""
         try:
             digest = bytes.fromhex(token_id)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             digest = b""
         if len(digest) != TOKEN_ID_BYTES:  # the argument may be a secret, so it is not echoed
             raise CorgiError("unknown-token", f"a token's id has {2 * TOKEN_ID_BYTES} hex digits")

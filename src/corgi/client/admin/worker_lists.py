@@ -38,7 +38,7 @@ async def worker_page(
     """See ``Queues.workers``. The first names of the topic are among the first names of each partition."""
     try:
         last_name = "" if after is None else bytes.fromhex(after).decode()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise bad_cursor(after) from None
     replies = await bounded(
         ask_for(shell, ListWorkers(route.topic, number, group, last_name, limit + 1), ListWorkersReply, group=int(home))

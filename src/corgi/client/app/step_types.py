@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import annotationlib
 import ast
 import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial, reduce
-from importlib import import_module
 from operator import or_
 from types import FunctionType, SimpleNamespace, UnionType
 from typing import Any, Self, get_args, get_origin, get_type_hints
@@ -68,8 +68,7 @@ def _result_annotation(function: Callable[..., Any]) -> Any:
     """The types of the function's parameters need not exist."""
     try:
         annotations = getattr(function, "__annotations__", {})
-    except NameError:  # Python 3.14 and later evaluate them all here
-        annotationlib = import_module("annotationlib")
+    except NameError:
         annotations = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
     return annotations.get("return", INFERRED)
 

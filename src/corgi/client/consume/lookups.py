@@ -76,5 +76,5 @@ def _resolve(
         return
     try:
         future.set_result((_decode(payload), answer.more))
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         future.set_exception(CorgiError("malformed-frame", "the messages of a key do not decode"))

@@ -39,7 +39,7 @@ def cancel_fetch(fetching: asyncio.Task[Piece]) -> None:
 
 async def read_range(
     shell: Shell, place: FetchTarget, first: Piece, position: int, stop: int, *, committed: bool
-) -> AsyncGenerator[list[Message[bytes]], None]:
+) -> AsyncGenerator[list[Message[bytes]]]:
     """Yield the messages from ``position`` to before ``stop``, starting with ``first``. Lists may be empty."""
     yield _between(first.messages, position, stop)
     position = max(position, first.onward)

@@ -63,7 +63,7 @@ class Settlement:
         """Call a function with this object once the outcome is known: now, or later in the client's event loop."""
         self._waited().add_done_callback(lambda _: callback(self))
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         return asyncio.wrap_future(self._waited()).__await__()
 
     def resolve(self, error: CorgiError | None) -> None:

@@ -59,7 +59,7 @@ async def replay_pieces(
     end: ReplayTo,
     partitions: Iterable[int] | None,
     committed: bool,
-) -> AsyncGenerator[list[Message[bytes]], None]:
+) -> AsyncGenerator[list[Message[bytes]]]:
     """Like ``replay``, but yield lists of messages, each from one partition."""
     name = topic_name(topic)
     route = await route_of(shell, name)
@@ -119,7 +119,7 @@ async def _read(
     restart: Callable[[], Awaitable[int]] | None,
     *,
     committed: bool,
-) -> AsyncGenerator[list[Message[bytes]], None]:
+) -> AsyncGenerator[list[Message[bytes]]]:
     """Read a range. If its beginning is deleted before a message is read, continue at the offset from ``restart``."""
     stale = 0
     while True:

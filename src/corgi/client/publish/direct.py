@@ -97,7 +97,7 @@ class DirectPublisher:
             value = value if type(value) is bytes else as_bytes(value, "value")
             headers = self._headers(topic, headers, priority)
             queue = self._producer.direct_queue(topic, key, value, headers, RECORD_BYTES_MAX)
-        except (CorgiError, TypeError, KeyError):
+        except CorgiError, TypeError, KeyError:
             return None
         if queue is None:
             return None

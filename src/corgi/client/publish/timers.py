@@ -191,7 +191,7 @@ class Timers:
         """
         try:
             position = bytes.fromhex(after or "")
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise bad_cursor(after) from None
         found, last = await self._list(topic, between(limit, "limit", 1, LISTED_MAX), position)
         return Page([*found.next], None if last is None else last.position.hex(), found.total)
@@ -463,5 +463,5 @@ def timer_parts(id_: str) -> tuple[str, int, bytes]:
     try:
         topic, partition, name = id_.split("/")
         return topic_name(topic), between(int(partition), "partition", 0, PARTITIONS_MAX), bytes.fromhex(name)
-    except (AttributeError, ValueError, CorgiError):
+    except AttributeError, ValueError, CorgiError:
         raise CorgiError("invalid-argument", f"{given!r} is not a timer id", hint="see: corgi timer list") from None

@@ -424,6 +424,5 @@ async def _run_all(coroutines: Iterable[Coroutine[None, None, None]]) -> None:
             for coroutine in coroutines:
                 group.create_task(coroutine)
     except ExceptionGroup as failed:
-        # Some Python 3.11 releases wrap an exception raised inside ``except*`` in a new group, so it is not used.
         faults = [one for one in failed.exceptions if not isinstance(one, CorgiError)]
         raise (faults or failed.exceptions)[0] from None

@@ -136,7 +136,7 @@ class Submitter:
             all_headers = with_token(job_headers(headers, priority, None), token)
             check_job_options(topic, settings, priority, expires=False)
             return PreparedJob(all_headers, partial(self._stored, token, expiry_of(all_headers) or 0, bytes))
-        except (CorgiError, TypeError, KeyError):
+        except CorgiError, TypeError, KeyError:
             return None
 
     def _stored(self, token: bytes, expires_ms: int, decode: Callable[[bytes], R], receipt: Receipt) -> SubmittedJob[R]:

@@ -68,7 +68,7 @@ async def _check_readable(shell: Shell, topic: str) -> None:
 
 async def _pieces(
     shell: Shell, topics: Topics, start: EventStart, *, follow: bool
-) -> AsyncGenerator[list[Message[bytes]], None]:
+) -> AsyncGenerator[list[Message[bytes]]]:
     if not follow:
         async with aclosing(_by_time(shell, topics, start)) as stored:
             async for record in stored:
@@ -79,7 +79,7 @@ async def _pieces(
             yield piece
 
 
-async def _by_time(shell: Shell, topics: Topics, start: EventStart) -> AsyncGenerator[Message[bytes], None]:
+async def _by_time(shell: Shell, topics: Topics, start: EventStart) -> AsyncGenerator[Message[bytes]]:
     """Yield the stored records of all partitions, merged by timestamp."""
     async with AsyncExitStack() as opened:
         heads: list[tuple[int, int, int, list[Message[bytes]]]] = []  # time, partition, index in the piece, piece

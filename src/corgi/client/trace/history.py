@@ -100,5 +100,5 @@ def read_history(message: Message[bytes]) -> HistoryRecord | None:
         if key.kind == TRACE_NOTE:
             return HistoryRecord(message.timestamp, key, _decode_note(value))
         return HistoryRecord(message.timestamp, key, _decode_checkpoint(value))
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None

@@ -25,7 +25,7 @@ RECORDS = "__checkpoints"
 REQUEST_S = 30.0
 
 EventStart = Literal["earliest", "latest"] | datetime
-Pieces = AsyncGenerator[list[Message[bytes]], None]
+Pieces = AsyncGenerator[list[Message[bytes]]]
 
 
 def stored_records(shell: Shell, topics: Topics, partition: int, start: EventStart) -> Pieces:

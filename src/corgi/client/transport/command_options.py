@@ -112,7 +112,7 @@ def _host(name: str, hint: str = "") -> str:
 
     try:
         socket.getaddrinfo(name, NATIVE_PORT, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         message = f"there is no cluster named {name!r}, and it does not resolve as a host name"
         raise CorgiError("invalid-argument", message, hint=f"use HOST:PORT{hint and ', or '}{hint}") from None
     return f"{name}:{NATIVE_PORT}"

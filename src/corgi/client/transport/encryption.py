@@ -33,7 +33,7 @@ class Encryption:
             self._context.value.wrap_bio(
                 ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname=self._server_name or "localhost"
             )
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise CorgiError("invalid-argument", f"server_name {self._server_name!r} is not a host name") from None
 
     def wrap(self, connection: Connection, host: str) -> TlsLayer:

@@ -73,7 +73,7 @@ class LoginFiles:
                     document = json.load(file)
             except FileNotFoundError:
                 return None
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return {}
         return document if isinstance(document, dict) else {}
 

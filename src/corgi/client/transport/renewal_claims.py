@@ -33,7 +33,7 @@ async def _ask_in_turn(endpoint: Endpoint, request: ClaimRenewal, known: KnownNo
         name = None if tls is None else tls.get("server_name") or address.host.rstrip(".")
         try:
             return await _ask(address, context, name, cluster, request)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             continue
         except CorgiError as error:
             if error.code == "wrong-cluster":

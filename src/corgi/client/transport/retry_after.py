@@ -62,5 +62,5 @@ def _timestamp(date: str) -> float:
     try:
         parts = parsedate_tz(date)
         return 0 if parts is None else float(mktime_tz(parts))
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         return 0

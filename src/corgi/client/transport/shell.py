@@ -103,7 +103,7 @@ class Shell:
         self.waiting: set[str] = set()  # consumer groups whose idle member has been explained in the log
         self.sibling: Callable[[], Shell] | None = None  # creates a client like this one, in the calling event loop
         self._unobserved = UnobservedFailures(self.loop)
-        self._life: AsyncGenerator[None, None] | None = None
+        self._life: AsyncGenerator[None] | None = None
         self._unreachable_since: float | None = None  # since when no node has been reachable
         self._causes_logged: set[str] = set()  # the error codes of this outage
         self._refusal_logged = False
@@ -205,7 +205,7 @@ class Shell:
         if life is not None:
             await life.aclose()
 
-    async def _live(self) -> AsyncGenerator[None, None]:
+    async def _live(self) -> AsyncGenerator[None]:
         """Close a client that is still open when its event loop shuts down.
 
         ``asyncio.run`` finalises all asynchronous generators, including this one, before it closes the loop.

@@ -20,6 +20,6 @@ def is_cut_off(plug: Any) -> bool:
     try:
         info = plug.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         probes, unacknowledged, silent_ms = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     return bool(silent_ms >= UNACKNOWLEDGED_MS and (unacknowledged or probes >= UNANSWERED_PROBES))

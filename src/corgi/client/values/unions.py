@@ -99,7 +99,7 @@ class WidenedReader:
         try:
             adapter = adapter_of(_narrowed(declared, sent))
             exact = adapter.validate_json(msgspec.json.encode(raw), strict=None if key in listed else True)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             if key not in listed or not is_added:  # the deploy has changed the field in another way
                 return part
         else:

@@ -144,8 +144,8 @@ class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise CorgiError("invalid-argument", message)
 
-    def format_help(self) -> str:
-        return f"{super().format_help().replace('usage:', 'Usage:', 1)}\nconnection options:\n{HELP}\n"
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
+        return f"{super().format_help(formatter).replace('usage:', 'Usage:', 1)}\nconnection options:\n{HELP}\n"
 
 
 def _parser() -> _Parser:

@@ -62,8 +62,8 @@ def answer(path: str, slots: list[Status]) -> tuple[HTTPStatus, dict[str, object
 async def _serve(
     status: Callable[[], list[Status]], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> None:
-    unusable = (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError)
-    with contextlib.closing(writer), contextlib.suppress(*unusable):  # Python 3.11 would log a cancellation at the exit
+    unusable = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
+    with contextlib.closing(writer), contextlib.suppress(*unusable):
         request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_S)
         method, target, _ = request.decode("latin-1").split(" ", 2)
         code, document = answer(target.partition("?")[0], status())

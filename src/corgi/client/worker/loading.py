@@ -49,7 +49,7 @@ def function_of(found: Any, plan: Plan) -> Function:
         raise CorgiError("invalid-argument", f"--only and --concurrency need a corgi.App, which {path} is not")
     try:
         inspect.signature(found, follow_wrapped=False).bind("mq")
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         text = f"{path} is not a function of one argument"
         raise CorgiError("invalid-argument", text, hint="it receives the client: async def serve(mq): ...") from None
     function: Function = found

@@ -107,7 +107,7 @@ class Process:
             code = self._call(function)
         except CorgiError as error:
             self._mistake = (error.code, error.message.encode(errors="backslashreplace").decode(), error.hint)
-        except (asyncio.CancelledError, KeyboardInterrupt):  # stopped before it had connected
+        except asyncio.CancelledError, KeyboardInterrupt:  # stopped before it had connected
             code = Exit.OK
         self._report()
         if self._mq is None:

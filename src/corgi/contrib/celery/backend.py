@@ -234,7 +234,7 @@ class CorgiBackend(private.Backend):
         on_interval: Callable[[], object] | None = None,
         max_iterations: int | None = None,
         READY_STATES: Any = states.READY_STATES,  # noqa: N803 - Celery's name
-    ) -> Generator[tuple[str, Any], None, None]:
+    ) -> Generator[tuple[str, Any]]:
         """Yield the id and the result of each task as it finishes. `on_message` also sees the states before that."""
         waiting = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         deadline = math.inf if timeout is None else time.monotonic() + timeout

@@ -183,6 +183,6 @@ def _request_of(ending: Ending, broker: Broker, accept: Any) -> Any:
         else:
             args, kwargs, workflow = payload
             fields.update(workflow or {}, args=args, kwargs=kwargs)
-    except (KombuError, TypeError, ValueError):
+    except KombuError, TypeError, ValueError:
         logger.debug("the chain and the chord of task %s are unknown", ending.task_id, exc_info=True)
     return Context(fields) if fields.get("id") and fields.get("task") else None

@@ -54,6 +54,6 @@ def revoked_by(command: Envelope) -> list[str]:
         if body["method"] not in ("revoke", "terminate") or body["destination"] or body.get("pattern"):
             return []
         task_ids = body["arguments"]["task_id"]
-    except (KombuError, LookupError, TypeError):
+    except KombuError, LookupError, TypeError:
         return []
     return [str(one) for one in (task_ids if isinstance(task_ids, list | tuple | set) else [task_ids])]

@@ -98,7 +98,7 @@ def parse_key(text: bytes) -> Key | None:
     """Return the key of an entry, or None for a record that something else has written."""
     try:
         key = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not (isinstance(key, list) and key and all(isinstance(part, str) for part in key)):
         return None

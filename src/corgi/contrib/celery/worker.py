@@ -256,7 +256,7 @@ def _described(task: Envelope, due: datetime, panel: Any) -> dict[str, Any]:
     )  # fmt: skip
     try:
         args, kwargs, _ = message.decode()
-    except (KombuError, TypeError, ValueError):
+    except KombuError, TypeError, ValueError:
         args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
     priority = task.properties.get("priority")
     request = {

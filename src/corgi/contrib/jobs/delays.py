@@ -77,7 +77,7 @@ class _DelayedSend:
         self._marker = SEND_ID, secrets.token_hex(SEND_ID_CHARACTERS // 2).encode()
         given = options.get("headers") or ()
         headers = given.items() if isinstance(given, Mapping) else given
-        self._options = options | {"headers": [*headers, self._marker]}
+        self._options: dict[str, Any] = options | {"headers": [*headers, self._marker]}
         self._dedup: dict[str, Any] = {}
         # Until level 11: a node may refuse a publisher's search, so a task for another queue has a deduplication ID.
         is_searchable = feature_level(mq.topics) >= levels.SEARCHED_SENDS

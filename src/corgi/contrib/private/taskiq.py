@@ -15,7 +15,7 @@ from corgi.contrib.private.checks import require
 def check() -> None:
     """Raise CorgiError "unsupported-version" if an attribute is missing."""
     with ThreadPoolExecutor(1) as sample:  # it starts no thread
-        require("Python", sample, "_max_workers", tested="3.11 to 3.15")
+        require("Python", sample, "_max_workers", tested="3.15")
 
 
 def pool_size() -> int:

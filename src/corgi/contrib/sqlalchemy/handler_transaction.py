@@ -21,7 +21,7 @@ _LOCKED = (
     "another database session has locked this partition's checkpoint; if this lasts, its previous consumer is frozen: "
     "end that session, and pass idle_timeout to Database, so that the database ends such sessions"
 )
-_SQLITE_LEGACY_CONTROL = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
+_SQLITE_LEGACY_CONTROL = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, without importing that module
 _PSYCOPG2_IDLE = 0  # TRANSACTION_STATUS_IDLE
 _BOUNDARY = re.compile(r"\s*(?:(?P<commit>COMMIT|END)|BEGIN|START)(?:\s+(?:WORK|TRANSACTION))?[\s;]*", re.IGNORECASE)
 _deferred: ContextVar[sa.Connection | None] = ContextVar("deferred", default=None)  # whose last call was a commit

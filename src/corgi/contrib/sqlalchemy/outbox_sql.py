@@ -136,7 +136,7 @@ class Statements:
                     connection.execute(sa.text("SET LOCAL lock_timeout = '100ms'"))
                 self._insert(connection, Row(message_id))
                 self.remove(connection, [message_id])
-        except (IntegrityError, OperationalError):
+        except IntegrityError, OperationalError:
             return False
         return True
 

@@ -78,7 +78,7 @@ class Journal:
         """Invalidate each later claim whose relay has already read this row."""
         return await self._append(JournalEntry(tokens=_pack([token])))
 
-    async def pages(self, start: Position, last: Position) -> AsyncGenerator[ClaimPage, None]:
+    async def pages(self, start: Position, last: Position) -> AsyncGenerator[ClaimPage]:
         """Yield the valid claims from ``start`` to ``last``, inclusive. Another journal's position is the beginning."""
         offset = start.offset
         has_gap = start.journal not in ("", last.journal)
@@ -137,7 +137,7 @@ class Journal:
                 unseen -= 1
         return unseen == 0  # an entry that has been deleted may have named the rows
 
-    async def _read(self, offset: int, last: Position) -> AsyncGenerator[tuple[Position, JournalEntry], None]:
+    async def _read(self, offset: int, last: Position) -> AsyncGenerator[tuple[Position, JournalEntry]]:
         """Yield the entries from an offset to ``last``, inclusive, except those that have been deleted."""
         while offset <= last.offset and (position := Position(last.journal, offset)) in self._cache:
             yield position, self._cache[position]

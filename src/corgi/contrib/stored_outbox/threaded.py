@@ -57,7 +57,7 @@ class ThreadedRelay:
             self._client.wait_for(
                 lambda: asyncio.wait_for(self._started().flush(), timeout_s), limit=limits.whole_call(timeout_s)
             )
-        except (TimeoutError, CallAbandonedError):
+        except TimeoutError, CallAbandonedError:
             return False
         return True
 

@@ -34,5 +34,5 @@ def slice_of(entry: BatchEntry, value: Buffer, offset: Offset, bytes_max: int, c
     if len(data) * JOIN_PINNED_RATIO < len(value):
         data = bytes(data)
     cost = -(-(stop - first) // CHUNKED_PER_BATCH)
-    lengths = list(map(sub, bounds[1:], bounds))
+    lengths = list(map(sub, bounds[1:], bounds, strict=False))
     return ChunkSlice(data, lengths, directory.offset_before(stop), cost, stop == directory.count)

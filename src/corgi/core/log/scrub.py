@@ -41,7 +41,7 @@ _MAGIC = re.compile(re.escape(BATCH_MAGIC))
 Wanted = tuple[int, int]  # offset, length
 Found = Callable[[LogRecord | Hole], None]
 Intact = Callable[[RecordHeader, Position, bytes], None]  # a record, its payload's position, and its first bytes
-Scrub = Generator[Wanted, bytes, None]
+Scrub = Generator[Wanted, bytes]
 
 
 def scrub_segment(
@@ -139,7 +139,7 @@ class _Segment:
             if match.start() % ALIGNMENT == 0:
                 try:
                     decode_batch_header(data, match.start(), self._seed)
-                except (Damage, CorgiError):
+                except Damage, CorgiError:
                     continue
                 self._found(Hole(self._number, at, at + match.start(), what))
                 return at + match.start()

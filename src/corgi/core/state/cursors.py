@@ -420,7 +420,7 @@ def read_checkpoint(batch: Buffer) -> tuple[CheckpointKey, bytes | None]:
         raise CorgiError("invalid-argument", "a batch of __checkpoints must have exactly one record")
     try:
         return _key(records[0].key or b""), records[0].value
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise CorgiError("invalid-argument", "a record of __checkpoints does not decode") from None
 
 
@@ -429,7 +429,7 @@ def inspect_checkpoint(key: bytes, value: bytes | None) -> tuple[CheckpointKey, 
     try:
         named: CheckpointKey = _key(key)
         return named, None if value is None or named.kind != _KEY_KIND else _record(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 
@@ -437,7 +437,7 @@ def decode_checkpoint(key: CheckpointKey, value: bytes | None) -> tuple[CursorKe
     """Decode a record of `__checkpoints` that moves or deletes a cursor. Raises "invalid-argument"."""
     try:
         record = None if value is None else _record(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise CorgiError("invalid-argument", "a record of __checkpoints does not decode") from None
     if key.kind != _KEY_KIND:
         raise CorgiError("invalid-argument", f"a record of __checkpoints has the unknown kind {key.kind}")

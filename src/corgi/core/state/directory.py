@@ -92,7 +92,7 @@ def apply_users(state: GroupState, value: Buffer, at: int, end: int) -> tuple[in
         change = _decode(value[at + _LENGTH.size : batch_at])
         _check_source(state, change)
         after = changed(state.directory, change, state.log_time_ms, state.level)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return errors.INVALID_ARGUMENT, "a change of users does not decode"
     except CorgiError as error:
         return error.kind.number, error.message

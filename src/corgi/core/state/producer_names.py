@@ -55,7 +55,7 @@ class ProducerNames:
             raise CorgiError("corrupt-batch", "batches of __events must not be compressed")
         try:
             names = [(record.key or b"", (record.value or b"").decode()) for record in decode_batch(batch)]
-        except (CorgiError, UnicodeDecodeError):
+        except CorgiError, UnicodeDecodeError:
             raise CorgiError("corrupt-batch", "a batch of __events does not decode") from None
         if not all(len(key) == _KEY.size and 0 < len(name) <= NAME_CHARS_MAX for key, name in names):
             raise CorgiError("invalid-argument", "a record of __events has an invalid producer id or name")

@@ -96,7 +96,7 @@ class _Page(NamedTuple):
         holders = map(self.holders.get, self.firsts, repeat(0))
         postponements = map(self.postponements.get, self.firsts, repeat(0))
         flags = map(self.flags.get, self.firsts, repeat(0))
-        tries = map(Try, self.times, self.attempts, holders, postponements, flags)
+        tries = map(Try, self.times, self.attempts, holders, postponements, flags, strict=False)
         return zip(self.firsts, self.ends, tries, strict=True)
 
     def count_postponed(self, low: int, high: int, first: int, end: int) -> int:

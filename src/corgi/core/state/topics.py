@@ -228,7 +228,7 @@ class Topics:
             try:
                 name = (record.key or b"").decode()
                 value = None if record.value is None else _decode(record.value)
-            except (UnicodeDecodeError, msgspec.DecodeError):
+            except UnicodeDecodeError, msgspec.DecodeError:
                 raise CorgiError("invalid-argument", "a record of __meta does not decode") from None
             present = changes[name] if name in changes else self.by_name.get(name)
             topic = _changed(name, present, value, Offset(offset), level)

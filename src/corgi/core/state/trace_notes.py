@@ -6,7 +6,7 @@ trailing field, which the state machine ignores.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -65,7 +65,8 @@ _decode_note = msgspec.msgpack.Decoder(DeletionNote).decode
 
 def with_detail(record: CheckpointRecord, detail: CommitDetail) -> DetailedCheckpoint:
     """Return ``record`` with ``detail`` appended."""
-    return DetailedCheckpoint(*(*msgspec.structs.astuple(record), detail))
+    fields: tuple[Any, ...] = (*msgspec.structs.astuple(record), detail)
+    return DetailedCheckpoint(*fields)
 
 
 def encode_note(key: CursorKey, note: TraceNote, timestamp_ms: int) -> bytes:
@@ -85,7 +86,7 @@ def read_history(timestamp: int, key: bytes | None, value: bytes | None) -> Hist
             return HistoryRecord(timestamp, decoded, _decode_note(value))
         checkpoint = _decode_checkpoint(value)
         return HistoryRecord(timestamp, decoded, checkpoint if checkpoint.offset >= 0 else None)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

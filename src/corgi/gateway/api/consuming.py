@@ -289,7 +289,7 @@ class _Conversation:
         try:
             async with self._stream.running():
                 await asyncio.gather(*tasks)
-        except (WebSocketDisconnect, OSError):
+        except WebSocketDisconnect, OSError:
             raise
         except Exception as error:  # noqa: BLE001 - reported to the client
             raise error_of(error) from None

@@ -87,7 +87,7 @@ def _indented(value: bytes) -> str:
     try:
         document = msgspec.json.format(value, indent=2)
         return document.decode() if len(document) <= 4 * SHOWN_BYTES_MAX else ""
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return ""
 
 

@@ -160,7 +160,7 @@ def _or_underlying(convert: Converter) -> Callable[[Any, Node, object], object]:
     def read(value: object, node: Node, _reader_schema: object) -> object:
         try:
             return convert(value, node)
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             return value
 
     return read

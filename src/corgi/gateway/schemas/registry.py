@@ -129,7 +129,7 @@ class Registry:
             raise CorgiError("codec", f"the registry {problem} {what}")
         try:
             return decoder.decode(body)
-        except (ValueError, RecursionError, msgspec.DecodeError):
+        except ValueError, RecursionError, msgspec.DecodeError:
             raise CorgiError("codec", f"the registry's answer for {what} is not a schema; check its URL") from None
 
     def _request(self, path: str) -> tuple[int, bytes]:

@@ -145,7 +145,7 @@ def _signed_at(signature: Signature) -> datetime:
             return datetime.fromisoformat(signature.time)
         moment = parsedate_to_datetime(signature.time)
         return moment.replace(tzinfo=moment.tzinfo or UTC).astimezone(UTC)  # the zone -0000 is parsed as none
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise _incomplete("it needs an X-Amz-Date or a Date, such as 20260131T235959Z") from None
 
 

@@ -386,7 +386,7 @@ class _Conductor:
 
 async def _drained(
     node: LocalNode, topic: str, ends: dict[int, int], tls: ssl.SSLContext | None
-) -> AsyncGenerator[tuple[int, tuple[tuple[int, str], ...]], None]:
+) -> AsyncGenerator[tuple[int, tuple[tuple[int, str], ...]]]:
     async for part in drain(node.host, node.port, topic, ends, tls):
         yield part.partition, tuple([(offset, name_of(value)) for offset, value in part.records])
 

@@ -33,7 +33,7 @@ class Drained(NamedTuple):
 
 async def drain(
     host: str, port: int, topic: str, ends: dict[int, int], tls: ssl.SSLContext | None = None
-) -> AsyncGenerator[Drained, None]:
+) -> AsyncGenerator[Drained]:
     """Yield all records of the partitions up to at least ``ends``, waiting until the node has applied them.
 
     Raises CorgiError. The caller must set a timeout.

@@ -232,7 +232,7 @@ def _decode(text: bytes) -> AnyLine:
         why, _, where = str(error).partition(" - at `$")
         what = f"{where.strip('.`')}: {why}" if where.strip(".`") else why
         raise _refused(f"{what} in {_shown(text)}", _hint(text)) from None
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise _refused(f"not JSON: {_shown(text)}", "write one JSON object per line, in UTF-8") from None
 
 

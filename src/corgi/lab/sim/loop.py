@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from typing import Any, TypeVar, TypeVarTuple
@@ -30,7 +30,7 @@ WIND_UP_TURNS = 20_000
 class SimTask(asyncio.Task[T]):
     """A task whose hash is its number."""
 
-    def __init__(self, number: int, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any) -> None:
+    def __init__(self, number: int, coro: Coroutine[Any, Any, T], **options: Any) -> None:
         self.number = number  # first, because the base class adds the task to a set
         super().__init__(coro, **options)
 
@@ -134,13 +134,14 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def create_task(
         self,
-        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        coro: Coroutine[Any, Any, T],
         *,
         name: object = None,
         context: Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[T]:
         factory: Any = self.get_task_factory()
-        task: asyncio.Task[T] = factory(self, coro, name=str(name), context=context)
+        task: asyncio.Task[T] = factory(self, coro, name=str(name), context=context, eager_start=bool(eager_start))
         return task
 
     def get_debug(self) -> bool:

@@ -121,7 +121,7 @@ class Connection:
             if monotonic() >= self._renew_at:
                 await self._log_in(self._login)
             return await self._exchange(request, kind, highest)
-        except (EOFError, ConnectionError, ssl.SSLError):
+        except EOFError, ConnectionError, ssl.SSLError:
             return None
         except CorgiError as error:
             if error.code != "authentication-failed":

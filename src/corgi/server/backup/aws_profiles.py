@@ -43,7 +43,7 @@ def _section(path: str, section: str) -> dict[str, str]:
     parser = configparser.RawConfigParser(strict=False)
     try:
         parser.read(Path(path).expanduser(), encoding="utf-8")
-    except (configparser.Error, UnicodeError, RuntimeError):  # the parser's message may quote a secret
+    except configparser.Error, UnicodeError, RuntimeError:  # the parser's message may quote a secret
         what = f"{path} cannot be read as an AWS configuration file"
         raise CorgiError("invalid-argument", what, hint="check it with: aws configure list") from None
     return dict(parser[section]) if parser.has_section(section) else {}

@@ -76,7 +76,7 @@ def probe(host: str) -> PodState:
             return PodState.READY if connection.getresponse().status == http.client.OK else PodState.UNREADY
     except ConnectionRefusedError:
         return PodState.READY
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return PodState.UNKNOWN
 
 

@@ -68,7 +68,7 @@ class DirectoryFile:
         path = self._data / RECOVERY_FILE
         try:
             return bytes.fromhex(path.read_text()) if time.time() - path.stat().st_mtime < RECOVERY_S else b""
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return b""
 
     def _write(self) -> None:

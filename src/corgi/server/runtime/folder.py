@@ -460,7 +460,7 @@ def holds_node(path: Path) -> bool:
     """Return whether the folder has an identity that matters: any, except that of a node that only waits to found."""
     try:
         return (path / IDENTITY).exists() and not read_identity(path).founding.vacant
-    except (CorgiError, OSError):
+    except CorgiError, OSError:
         return True  # opening it reports the error
 
 

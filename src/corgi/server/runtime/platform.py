@@ -205,7 +205,7 @@ def _open_process(pid: int) -> int | None:
     """Return a descriptor for the process, which cannot come to mean another process as its id can."""
     try:
         return os.pidfd_open(pid)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
 
 

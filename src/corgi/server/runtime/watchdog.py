@@ -83,7 +83,7 @@ class _Watchdog:
             self._on_check()
             try:
                 is_stuck = self._check()
-            except (OSError, RuntimeError):  # the loop's thread has ended, or the loop is closed
+            except OSError, RuntimeError:  # the loop's thread has ended, or the loop is closed
                 return
             if is_stuck:
                 frame = sys._current_frames().get(self._loop_thread)

@@ -82,7 +82,7 @@ def read_key(path: Path) -> PrivateKey:
     """Read a key that ``key_text`` wrote. Raises CorgiError "invalid-configuration"."""
     try:
         key = serialization.load_pem_private_key(read_pem(path, "key"), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, PrivateKey):
         raise CorgiError("invalid-configuration", f"{path} is not an unencrypted elliptic-curve private key")
@@ -93,7 +93,7 @@ def read_certificates(path: str | Path) -> list[x509.Certificate]:
     """Read a PEM file with at least one certificate. Raises CorgiError "invalid-configuration"."""
     try:
         return x509.load_pem_x509_certificates(read_pem(path, "certificate"))
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise CorgiError("invalid-configuration", f"{path} contains a malformed certificate, or none") from None
 
 
@@ -113,7 +113,7 @@ def is_signed_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     """Return whether ``issuer`` has the right name and key. For an unsupported algorithm, the name decides."""
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     except UnsupportedAlgorithm:
         return certificate.issuer == issuer.subject
@@ -125,7 +125,7 @@ def authority_id(certificate: x509.Certificate) -> str:
     form = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     try:
         key = certificate.public_key().public_bytes(*form)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = certificate.tbs_certificate_bytes
     return hashlib.sha256(certificate.subject.public_bytes() + key).hexdigest()[:32]
 

@@ -59,7 +59,7 @@ class Reloading(Generic[T]):
             try:
                 status = path.stat()
                 versions.append((status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 versions.append(())
         return versions
 

@@ -54,7 +54,7 @@ class Picked:
     def add_slice(self, batches: Buffer, bounds: Sequence[int], offsets: Sequence[Offset]) -> None:
         """Add batches of a chunk, which already have their offsets. They must fit within the byte limit."""
         self.buffers.append(batches)
-        self.lengths += map(sub, bounds[1:], bounds)
+        self.lengths += map(sub, bounds[1:], bounds, strict=False)
         self.size += len(batches)
         self.offsets += offsets
 

@@ -71,7 +71,7 @@ def observed(
     clock: Callable[[], float],
     threshold_s: float,
     report: Callable[[float], None],
-) -> Generator[Any, Any, None]:
+) -> Generator[Any, Any]:
     """Run a coroutine, and report each time that it suspends after occupying the loop for over ``threshold_s``."""
     step: Callable[[Any], Any] = coroutine.send
     send, value = step, None

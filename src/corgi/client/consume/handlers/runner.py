@@ -337,7 +337,7 @@ class HandlerRunner:
             elif attempt.is_task_exposed and not self._ended.is_set():
                 self._start_worker(attempt)
                 is_replaced = True
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as fault:  # noqa: BLE001 - raised by run()
             self.abort(fault)
@@ -643,7 +643,7 @@ def takes_results(handler: Callable[..., Any]) -> bool:
     """Return whether the handler has a second required parameter, for ``tx``."""
     try:
         parameters = inspect.signature(handler).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     return len([one for one in parameters if one.kind in kinds and one.default is one.empty]) >= 2

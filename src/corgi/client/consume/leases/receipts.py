@@ -128,7 +128,7 @@ def parse_receipt(text: str) -> Receipt:
     """Raises CorgiError "invalid-argument"."""
     try:
         return _decode_receipt(_receipt_bytes(text))
-    except (ValueError, TypeError, msgspec.DecodeError, RecursionError):
+    except ValueError, TypeError, msgspec.DecodeError, RecursionError:
         raise CorgiError("invalid-argument", "the receipt is malformed", hint="send it unchanged") from None
 
 

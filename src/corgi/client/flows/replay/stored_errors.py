@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import MemberDescriptorType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import msgspec
 
@@ -167,7 +167,7 @@ def _restored(stored: _Stored, refuse: Refuse) -> BaseException:
     try:
         subclass = _subclass(stored.classes[0], (class_,), members)
         return _instance(subclass, arguments, {name: value for name, value in values.items() if name not in native})
-    except (TypeError, ValueError, AttributeError):
+    except TypeError, ValueError, AttributeError:
         refuse(f"its {class_.__name__}, which only its own library can create")
 
 
@@ -179,7 +179,6 @@ def _native_names(class_: type) -> list[str]:
 
 
 def _instance(class_: Any, arguments: list[Any], values: dict[str, Any]) -> BaseException:
-    error: BaseException
     if hasattr(class_, "from_exception_data"):  # Pydantic's ValidationError has no other constructor
         error = class_.from_exception_data("", [])
     else:
@@ -193,7 +192,7 @@ def _instance(class_: Any, arguments: list[Any], values: dict[str, Any]) -> Base
         vars(error).setdefault("__notes__", [])
     if isinstance(error, CorgiError):
         error.kind = BY_CODE[error.code]
-    return error
+    return cast("BaseException", error)
 
 
 def _class_of(classes: list[tuple[str, str]], refuse: Refuse) -> type[BaseException]:

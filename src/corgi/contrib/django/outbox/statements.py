@@ -117,7 +117,7 @@ class Statements:
                 self._on_postgresql("SET LOCAL lock_timeout = '100ms'")
                 self.add([Row(message_id)])
                 self.remove([message_id])
-        except (IntegrityError, OperationalError):
+        except IntegrityError, OperationalError:
             return False
         return True
 

@@ -229,7 +229,7 @@ def _tokens_in(document: dict[str, Any]) -> Tokens:
         refresh = ""
     try:
         lifetime_s = int(document.get("expires_in", UNSTATED_LIFETIME_S))
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         lifetime_s = UNSTATED_LIFETIME_S
     return Tokens(access, refresh, max(lifetime_s, 0))
 

@@ -163,7 +163,7 @@ class Machine:
         async def handle(message: Any) -> Any:
             try:
                 return await handler(message)
-            except (SimulatedError, CorgiError):
+            except SimulatedError, CorgiError:
                 raise
             except Exception as error:
                 self.failed(f"its handler raised {error!r}")

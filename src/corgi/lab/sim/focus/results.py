@@ -135,7 +135,7 @@ class Results(Scenario):
             if not (is_transient(error) or error.code in _BATCH_ABORTED):
                 raise
         else:
-            await asyncio.gather(*map(partial(self._await_own, mq), jobs, batch.jobs or ()))
+            await asyncio.gather(*map(partial(self._await_own, mq), jobs, batch.jobs or (), strict=False))
             await batch.result(None)
 
     def _options(self) -> dict[str, Any]:

@@ -49,7 +49,7 @@ def parse(token: bytes, providers: Sequence[Provider]) -> UnverifiedToken:
         signature = jws.extract_compact(token, registry=_Registry())
         header = signature.headers()
         claims = json.loads(signature.payload)
-    except (JoseError, ValueError, TypeError, RecursionError):
+    except JoseError, ValueError, TypeError, RecursionError:
         raise _refusal(_NOT_A_JWT) from None
     if not isinstance(claims, dict) or not isinstance(header, dict):
         raise _refusal(_NOT_A_JWT)
@@ -120,7 +120,7 @@ def _verifies(key: Key, token: UnverifiedToken) -> bool:
     registry = _Registry(algorithms=token.provider.algorithms, strict_check_header=False)
     try:
         return jws.validate_compact(token.signature, key, registry=registry)
-    except (JoseError, ValueError, TypeError):  # also a key for another algorithm or use
+    except JoseError, ValueError, TypeError:  # also a key for another algorithm or use
         return False
 
 
