@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from corgi import Corgi, CorgiError
 from corgi._internal import Draft, limits, prepared_messages_of
-from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
+from corgi.contrib.django.framework import BaseTaskBackend, base, check_choice, exceptions, signals
 from corgi.contrib.django.outbox.delays import DUE_AT
 from corgi.contrib.django.outbox.enqueuing import Outbox, is_in_transaction
 from corgi.contrib.django.outbox.statements import APP
@@ -85,6 +85,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
     supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        check_choice()
         private.check(base.TaskResult)
         super().__init__(alias, params)
         if unknown := sorted(self.options.keys() - _DEFAULTS.keys()):

@@ -5,13 +5,30 @@ The backport is used on older releases, and if it is listed in ``INSTALLED_APPS`
 
 from __future__ import annotations
 
+import os
 from importlib import import_module
 from typing import Any
 
 import django
-from django.conf import settings
+from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.core.exceptions import ImproperlyConfigured
 
-_BACKPORT = django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS
+
+def _needs_backport() -> bool:
+    has_settings = settings.configured or os.environ.get(ENVIRONMENT_VARIABLE)
+    return django.VERSION < (6,) or bool(has_settings and "django_tasks" in settings.INSTALLED_APPS)
+
+
+def check_choice() -> None:
+    """Raise ImproperlyConfigured if the settings, which came after this import, need the other framework."""
+    if _needs_backport() and not _BACKPORT:
+        raise ImproperlyConfigured(
+            "corgi.contrib.django was imported before Django's settings were configured, so it does not use "
+            "django_tasks; configure them first"
+        )
+
+
+_BACKPORT = _needs_backport()
 _PACKAGE = "django_tasks" if _BACKPORT else "django.tasks"
 
 tasks: Any = import_module(_PACKAGE)
