@@ -24,19 +24,19 @@ has() {
 
 make_node() {
     cp "$sources"/node/* "$folder/node/" &&
-        npm install --prefix "$folder/node" --no-package-lock --no-audit --no-fund --ignore-scripts --silent
+        npm install --prefix "$folder/node" --no-package-lock --no-audit --no-fund --ignore-scripts --loglevel=error
 }
 
-# libraries NAME: fetch the libraries in its pom.xml.
+# libraries NAME: check the versions of Java and Maven, and fetch the libraries in its pom.xml.
 libraries() {
     rm -rf "${folder:?}/$1/lib" "$folder/$1/classes" &&
-        mvn --batch-mode --quiet --file "$sources/$1/pom.xml" dependency:copy-dependencies \
+        mvn --batch-mode --quiet --file "$sources/$1/pom.xml" enforcer:enforce dependency:copy-dependencies \
             -DoutputDirectory="$folder/$1/lib"
 }
 
 # with_maven NAME: fetch its libraries, and compile its sources.
 with_maven() {
-    libraries "$1" && javac -d "$folder/$1/classes" -classpath "$folder/$1/lib/*" "$sources/$1"/*.java
+    libraries "$1" && javac --release 25 -d "$folder/$1/classes" -classpath "$folder/$1/lib/*" "$sources/$1"/*.java
 }
 
 make_java() {

@@ -44,6 +44,20 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.15"
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache-dependency-path: tests/**/go.sum
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: "3.10.3"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - run: make docs
       - run: make wheels
       - run: make clients

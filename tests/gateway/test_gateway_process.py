@@ -53,8 +53,6 @@ async def gateway_process(servers: str, *flags: str) -> AsyncIterator[tuple[asyn
 @pytest.mark.integration("curl", "node")
 async def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
     node = ["node", "--no-warnings", "--input-type=module"]
-    if "undefined" in await output_of("node", "-p", "typeof WebSocket", folder=tmp_path):
-        node.append("--experimental-websocket")  # before Node.js 22
     outputs = []
     async with embedded_site() as site:
         for language, code in BLOCK.findall(GUIDE.read_text()):

@@ -51,7 +51,7 @@ func main() {
 	check(*must(client.ReceiveMessage(ctx, receive)).Messages[0].MessageId == *first.MessageId, "received again")
 	must(client.DeleteQueue(ctx, &sqs.DeleteQueueInput{QueueUrl: url}))
 	_, err := client.PurgeQueue(ctx, &sqs.PurgeQueueInput{QueueUrl: url})
-	var absent *types.QueueDoesNotExist
-	check(errors.As(err, &absent), "a deleted queue")
+	_, absent := errors.AsType[*types.QueueDoesNotExist](err)
+	check(absent, "a deleted queue")
 	fmt.Println("ok")
 }

@@ -1,15 +1,19 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>org.corgi.tests</groupId>
+  <parent>
+    <groupId>org.corgi.tests</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+    <relativePath>../../../pom.xml</relativePath>
+  </parent>
   <artifactId>sqs-client</artifactId>
-  <version>1</version>
   <packaging>pom</packaging>
   <dependencies>
     <dependency>
       <groupId>software.amazon.awssdk</groupId>
       <artifactId>sqs</artifactId>
-      <version>2.59.7</version>
+      <version>2.61.10</version>
       <exclusions>
         <exclusion>
           <groupId>software.amazon.awssdk</groupId>

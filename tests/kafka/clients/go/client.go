@@ -47,9 +47,7 @@ func main() {
 	case "member":
 		member(servers, topic, words[3], kgo.SessionTimeout(10*time.Second), kgo.HeartbeatInterval(300*time.Millisecond))
 	case "assigned":
-		// franz-go has this protocol only for who asks for it so
-		asked := context.WithValue(background, "opt_in_kafka_next_gen_balancer_beta", true)
-		member(servers, topic, words[3], kgo.WithContext(asked))
+		member(servers, topic, words[3], kgo.ServerSideBalancer())
 	case "share":
 		share(servers, topic, words[3])
 	case "transact":

@@ -201,7 +201,7 @@ public final class Client {
             }
             try {
                 producer.commitTransaction();
-            } catch (KafkaException error) {
+            } catch (KafkaException _) {
                 fenced = true;
             }
         }
@@ -230,7 +230,7 @@ public final class Client {
                 } else if (step.equals("commit")) {
                     producer.commitTransaction();
                 }
-            } catch (KafkaException | ExecutionException error) {
+            } catch (KafkaException | ExecutionException _) {
                 failed = true;
             }
             producer.abortTransaction();
@@ -372,16 +372,13 @@ public final class Client {
     }
 
     private static Thread inputEnds() {
-        Thread watching = new Thread(() -> {
+        return Thread.ofPlatform().daemon().start(() -> {
             try {
                 System.in.readAllBytes();
-            } catch (java.io.IOException error) {
+            } catch (java.io.IOException _) {
                 // an end as well
             }
         });
-        watching.setDaemon(true);
-        watching.start();
-        return watching;
     }
 
     private static double now() {

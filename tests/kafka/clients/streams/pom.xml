@@ -1,15 +1,19 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>org.corgi.tests</groupId>
+  <parent>
+    <groupId>org.corgi.tests</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+    <relativePath>../../../pom.xml</relativePath>
+  </parent>
   <artifactId>kafka-streams-application</artifactId>
-  <version>1</version>
   <packaging>pom</packaging>
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-streams</artifactId>
-      <version>4.3.1</version>
+      <version>4.4.0</version>
     </dependency>
   </dependencies>
 </project>
