@@ -6,7 +6,7 @@ An outcome's *position* is that of its last entry in the journal. The first run 
 2. An outcome waits until the function has reached every operation that was stored before it.
 3. New work waits until no outcome is left to hand out, and the function has reached every stored operation.
 4. A stored operation is passed over if no branch can reach it, as after a deploy that has removed it.
-5. A timeout stands still while rule 2 or 3 holds its branch back.
+5. A timeout stands still while its branch is held back by this order.
 
 Threads get no order.
 """
@@ -242,7 +242,7 @@ class Turns:
         return not self._outcomes or self._outcomes[0][0][0] > position
 
     def _passes_over(self, entry: Entry) -> bool:
-        """Apply rule 4. A lock may be held by a branch whose new work waits."""
+        """Return whether no branch will reach an entry. A lock may be held by one whose new work waits."""
         shape = shape_of(self._branches)
         waiting = next((future for future, one in self._cancelled_before.items() if one is entry), None)
         if waiting is not None:
