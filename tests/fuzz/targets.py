@@ -80,6 +80,7 @@ from corgi.wire import messages as m
 from corgi.wire.client_session import CallerSession
 from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
+from corgi.wire.name_messages import ClaimName, FindName
 from corgi.wire.outcome_messages import JobQuery
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession
@@ -153,6 +154,7 @@ def flow_streams(children: bytes) -> list[bytes]:
     return [
         frames(HELLO, (flow_messages.UpdateFlows(topic, 0, (update,)), b""), (submit, children)),
         frames(HELLO, (send, b""), (flow_messages.ReadFlow(topic, 0, token), b"")),
+        frames(HELLO, (ClaimName(topic, 0, "name", "submit", token), children), (FindName(topic, 0, "name"), b"")),
     ]
 
 

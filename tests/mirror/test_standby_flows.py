@@ -73,3 +73,15 @@ async def test_first_step_just_before_the_freeze_refuses_a_promotion(world, monk
         await until_status(world, {})
         error = await error_of(world.promote(catch_up_s=PATIENCE_S))
     assert "need jobs.steps" in error.message
+
+
+async def test_standby_keeps_the_names_of_jobs(world):
+    delays = {"ready": None, "delayed": "1h"}
+    for name, delay in delays.items():
+        await world.source.submit("jobs", b"", name=name, delay=delay)
+    async with world.mirror(pattern(["jobs"], [])):
+        await until_status(world, {"jobs.steps": True})
+        await world.promote(catch_up_s=PATIENCE_S)
+    for name in delays:
+        job = await world.target.submit("jobs", b"", name=name, key="other")
+        assert (job.duplicate, (await job.status()).state) == (True, name)

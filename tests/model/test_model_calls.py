@@ -29,9 +29,9 @@ EXEMPT = {
         "Settlement", "TLS",
         "App around around_step job",
         "Context idempotency_key",
-        "Corgi batch dead_letters job ready topic",
+        "Corgi batch dead_letters job named ready topic",
         "Delivered extend header",
-        "JobTopic batch job",
+        "JobTopic batch job named",
         "QueueReader ready",
         "Received header",
         "Receiver fileno ready",
@@ -70,6 +70,7 @@ EXEMPT = {
     "It writes a trace event or a copy for the dead letters, and leaves the job as it is.": (
         "Received record_failure",
     ),
+    "It stores a step and a name, and leaves the job as it is.": ("Context add_name",),
     "It changes the cluster or its users, and no topic.": ("Corgi raise_level", "Nodes", "Tokens", "Users"),
 }  # fmt: skip
 STEP_CALLS = {call for kind in JobRun.step_kinds for call in kind.calls}

@@ -249,6 +249,11 @@ async def run(start: Callable[..., Awaitable[object]], *topic: str, group: str) 
     await start(handle, *topic, group=group, stop=stop)
 
 
+async def submit_and_find(mq, name):
+    await mq.submit("calls", b"x", name=name)
+    assert (await mq.named("calls", name).status()).state != "unknown"
+
+
 async def unanswered(mq: corgi.Corgi) -> None:
     try:
         await mq.request("calls", b"x", timeout="1m")
@@ -648,6 +653,7 @@ cases(
 )
 cases("write calls", {"request": lambda mq, _: unanswered(mq)})
 cases("write calls", {"job": lambda mq, v: mq.job(v["job"]).cancel()}, given=a_submitted_job)
+cases("write calls", {"named": lambda mq, _: submit_and_find(mq, secrets.token_hex(4))})
 cases("write calls", {"batch": lambda mq, v: mq.batch(v["batch"]).cancel()}, given=a_batch)
 for needs, given in (("read jobs, read g", a_job_id), ("write jobs", a_delayed_job)):
     cases(

@@ -1030,11 +1030,29 @@ async def _check_decisions(mq, name):
         assert await order.job(job_id).result(PATIENCE_S) == ["pop from empty list", "won", 4]
 
 
+def _submit_named(mq, topic, name, **options):
+    return mq.submit(topic, b"", name=name, **options)
+
+
+async def _write_names(mq, topic):
+    await mq.topics.create(topic, kind="tasks", partitions=2, retention_ms=-1)
+    await _submit_named(mq, topic, "ready", partition=0)
+    await _submit_named(mq, topic, "delayed", partition=0, deliver_at=datetime(2100, 1, 1, tzinfo=UTC))
+
+
+async def _check_names(mq, topic):
+    for name in ("ready", "delayed"):
+        assert (await mq.named(topic, name).status()).state == name
+        assert (await _submit_named(mq, topic, name, partition=1)).duplicate
+    assert await mq.named(topic, "delayed").cancel()
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
     await _write_declaration(mq, f"{prefix}-declared")
     await _write_keyed_timers(mq, f"{prefix}-keyed-timers")
     await _write_decisions(mq, f"{prefix}-decisions")
+    await _write_names(mq, f"{prefix}-job-names")
 
 
 async def check_level_11(mq, prefix):
@@ -1042,6 +1060,7 @@ async def check_level_11(mq, prefix):
     await _check_declaration(mq, f"{prefix}-declared")
     await _check_keyed_timers(mq, f"{prefix}-keyed-timers")
     await _check_decisions(mq, f"{prefix}-decisions")
+    await _check_names(mq, f"{prefix}-job-names")
 
 
 WRITERS = {

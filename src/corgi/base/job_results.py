@@ -35,6 +35,7 @@ TOKEN_CHARACTERS = 24
 RESULT_BYTES_MAX = 512 * KIB
 SUPPLEMENT_BYTES_MAX = 256 * KIB
 PROGRESS_BYTES_MAX = 4 * KIB
+JOB_NAME_CHARACTERS_MAX = 190  # it fits the name of a step, after a prefix
 BATCH_JOBS_MAX = 100_000
 COPIES_MAX = 10_000  # of one job, whose offsets are recorded
 RECENT_COPIES = 200  # these stay recorded after their messages are deleted

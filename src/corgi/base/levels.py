@@ -128,6 +128,7 @@ SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue worke
 FLOW_DECISIONS = Level(11)  # a journal has the failures and cancellations that a function has seen
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
+JOB_NAMES = Level(11)  # the steps of a topic include the names of its jobs
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -45,6 +45,7 @@ def submit(
     expires: str | None = None,
     dedup_id: str | None = None,
     unique: str | None = None,
+    name: str | None = None,
     wait: WaitOption = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -80,6 +81,8 @@ def submit(
         If a recent job has this ID, use that job instead of submitting another.
     unique
         If an unfinished job has this name and the same key, use that job instead.
+    name
+        Name the job, so that TOPIC~name=NAME is its ID. If a job has the name, use that one.
     """
     from corgi.cli.pub import parse_header
 
@@ -93,10 +96,10 @@ def submit(
         async with connected(cluster) as mq:
             job = await mq.submit(
                 topic, content, key=key, headers=headers, delay=delay, priority=priority, expires=expires,
-                dedup_id=dedup_id, unique=unique,
+                dedup_id=dedup_id, unique=unique, name=name,
             )  # fmt: skip
             if job.duplicate:
-                option = "--dedup-id" if unique is None else "--unique name"
+                option = "--name" if name else "--dedup-id" if unique is None else "--unique name"
                 say(f"an earlier job has this {option}, so nothing was submitted")
             if wait is not None:
                 say(f"waiting for {job.id}")

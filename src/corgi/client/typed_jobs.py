@@ -14,7 +14,7 @@ from corgi.client.consume.options import HandlerOptions
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Key, check_items
 from corgi.client.results.batches import BatchOptions, JobBatch
-from corgi.client.results.ids import parse_id
+from corgi.client.results.ids import named, parse_id
 from corgi.client.results.job import SubmittedJob
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
 from corgi.client.values.supplements import headers_for
@@ -48,6 +48,10 @@ class JobTopic(Generic[V, R]):
     def job(self, id: str) -> SubmittedJob[R]:
         """Like `Corgi.job`, with a decoded result."""
         return SubmittedJob(self._mq._submitter.watch, parse_id(id), self._results.decode)
+
+    def named(self, name: str) -> SubmittedJob[R]:
+        """Like `Corgi.named`, with a decoded result."""
+        return SubmittedJob(self._mq._submitter.watch, named(self._name, name), self._results.decode)
 
     async def request(self, value: V, *, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Like `Corgi.request`, with a decoded result."""

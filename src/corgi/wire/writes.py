@@ -29,6 +29,7 @@ from corgi.wire.messages import (
     RaiseLevel,
 )
 from corgi.wire.mirror_messages import WriteMirror
+from corgi.wire.name_messages import ClaimName, ClaimNameReply
 from corgi.wire.node_messages import (
     ConfigureCluster,
     DrainNode,
@@ -64,7 +65,7 @@ WRITES: frozenset[type] = frozenset({
     Commit, ResetGroup, DeleteGroup, SetFilter,
     SettleMessages, PurgeQueues, ControlQueues, Declare,
     CancelJob, CancelTasks, CancelSubmittedJob, CancelBatchJobs, ContinueJob, RecordJobs, ExpediteJobs,
-    UpdateFlows, SubmitChildren, SendValue,
+    UpdateFlows, SubmitChildren, SendValue, ClaimName,
     CreateTopic, AlterTopic, DeleteTopic, DeleteRecords,
     ChangeUsers, CopyUsers,
     InviteNode, JoinCluster, DrainNode, RemoveNode, SetReplicas, SetGroups, PauseMoves, ConfigureCluster, RaiseLevel,
@@ -81,6 +82,8 @@ def is_write(request: object, payload: Sequence[Buffer] = ()) -> bool:
             return request.commit
         case CancelTimer():
             return not request.find
+        case ClaimName():
+            return request.step in ("submit", "add")
         case FreeDedupId():
             return request.holder is not None
         case PurgeQueues() | CancelTasks() | FireTimers():
@@ -95,6 +98,8 @@ def reports_change(reply: object) -> bool:
             return not reply.duplicate
         case PurgeQueuesReply() | CancelTasksReply() | ExpediteJobsReply() | FireTimersReply():
             return reply.count > 0
+        case ClaimNameReply():
+            return reply.holder is not None
         case DeleteRecordsReply():
             return any(not error for error, _ in reply.partitions)
     return True

@@ -64,6 +64,8 @@ from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.filtering.service import Filtering
 from corgi.broker.queues.flows.leader import Tools
+from corgi.broker.queues.flows.name_holders import NameHolders
+from corgi.broker.queues.flows.names import JobNames
 from corgi.broker.queues.flows.service import Flows
 from corgi.broker.queues.flows.steps_topics import StepsTopics
 from corgi.broker.queues.inspection import Inspection
@@ -337,7 +339,10 @@ class Services:
         copies = JobCopies(node, readers)
         steps = StepsTopics(node, self.administration)
         reports = partial(reports_of, node, self.led_partitions, self.revocations, readers)
-        flow_tools = Tools(node, self.led_partitions, self.sleeps, readers.results, lookup, endings, steps, reports)
+        holders = NameHolders(node, reports, readers.history)
+        flow_tools = Tools(
+            node, self.led_partitions, self.sleeps, readers.results, lookup, endings, steps, reports, holders
+        )
         self.flows = Flows(flow_tools, self.router, node.values.read)
         cancellations = Cancellations(node, self.led_partitions, endings, copies.messages_of)
         self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
@@ -439,6 +444,7 @@ class Services:
                 self.flows,
             ),
             self.flows,
+            JobNames(flow_tools, self.flows, self.router),
             EndingNotes(node, self.led_partitions),
             BatchIds(node, self.led_partitions, readers.results),
             BatchWakeUps(node, self.led_partitions, self.sleeps, self.queries, readers.results),

@@ -49,7 +49,7 @@ from corgi.client.messages import Message
 from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.client.results.ids import is_submitted, parse_id
+from corgi.client.results.ids import ByName, is_submitted, parse_id
 from corgi.client.trace.model import TracePlace
 from corgi.client.transport.letter_cursors import LetterCursors, letter_cursors, letter_route, read_slices
 from corgi.client.transport.requests import info_of, route_of
@@ -128,6 +128,9 @@ class LetterIds(NamedTuple):
     def of(cls, ids: Iterable[str]) -> LetterIds:
         found: dict[str | bytes | None, list[str]] = {}
         for id_ in ids:
+            if is_submitted(id_) and isinstance(parse_id(id_).query, ByName):
+                hint = "use the ID that the list of dead letters shows"
+                raise CorgiError("invalid-argument", f"a job's name cannot select a dead letter: {id_}", hint=hint)
             found.setdefault(parse_id(id_).query.token if is_submitted(id_) else id_, []).append(id_)
         return cls(found)
 

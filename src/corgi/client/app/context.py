@@ -27,7 +27,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 from corgi.client.arguments import Duration, Headers, seconds
 from corgi.client.consume.delivered import Delivered
-from corgi.client.flows.replay import calls, races, tries, waits
+from corgi.client.flows.replay import calls, naming, races, tries, waits
 from corgi.client.flows.replay.children import Call, first_token
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow
@@ -265,6 +265,15 @@ class Context:
 
         return cast("R", await waits.wait_for(flow, name, value_type(Annotated[type_, "JSON"]), timeout_ms))
 
+    async def add_name(self, name: str) -> None:
+        """Give this job a further name, for `Function.named`. This is a step.
+
+        Raises:
+            CorgiError: As for `step`, or `name-in-use` if another job of the function has it.
+        """
+        if (flow := self._flow(naming.step_of(name))) is not None and self.message is not None:
+            await naming.add_name(flow, self.message.job_id, name, value_type(None))
+
     async def _step(
         self, name: str, work: Callable[..., Any], arguments: tuple[Any, ...], given: StepArguments, in_thread: InThread
     ) -> Any:
@@ -364,6 +373,10 @@ class BlockingContext:
     def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
         """Like `Context.wait_for`."""
         return self._run(self._context.wait_for(name, type_, timeout=timeout))
+
+    def add_name(self, name: str) -> None:
+        """Like `Context.add_name`."""
+        self._run(self._context.add_name(name))
 
     def _run(self, operation: Coroutine[Any, Any, R]) -> R:
         if self._context._attempt is None:

@@ -28,7 +28,7 @@ from corgi.client.flows.replay.following import following, running_job
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, check_items, pair_of
 from corgi.client.results.batches import BatchOptions, JobBatch
-from corgi.client.results.ids import JobAddress, parse_id
+from corgi.client.results.ids import JobAddress, named, parse_id
 from corgi.client.results.job import JobStatus, SubmittedJob
 from corgi.client.results.outbox_jobs import OutboxJobOptions
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
@@ -166,6 +166,10 @@ class Function(Callee[*A, R]):
             raise CorgiError("invalid-argument", f"the job {id} belongs to {address.topic}, not to {self.topic}")
         return _ResumedJob(self._app, address, self._signature.result.decode)
 
+    def named(self, name: str) -> SubmittedJob[R]:
+        """Like `job`, for the job that has this name. Its state is "unknown" while none has."""
+        return _ResumedJob(self._app, named(self.topic, name), self._signature.result.decode)
+
     def message(self, *argument: *A, key: Key = None) -> Message[bytes]:
         """Return a message that calls this function once it is published, such as the callback of a batch."""
         return replace(self._job_of(argument, key), topic=self.topic)
@@ -294,6 +298,10 @@ class BlockingFunction(Generic[*A, R]):
     def job(self, id: str) -> BlockingJob[R]:
         """Like `Function.job`."""
         return BlockingJob(self._function._app._link().thread(), self._function.job(id))
+
+    def named(self, name: str) -> BlockingJob[R]:
+        """Like `Function.named`."""
+        return BlockingJob(self._function._app._link().thread(), self._function.named(name))
 
 
 class _Deadline:

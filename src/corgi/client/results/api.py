@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from typing import Unpack
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Duration
+from corgi.client.arguments import Duration, topic_name
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Publisher, Value
 from corgi.client.publish.timers import timer_id
 from corgi.client.results.batches import BatchOptions, BatchSubmitter, JobBatch
-from corgi.client.results.ids import is_submitted, parse_id
+from corgi.client.results.ids import is_submitted, named, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address
 from corgi.client.results.submitting import RequestOptions, SubmitOptions, Submitter
 from corgi.client.transport.shell import Shell
@@ -34,10 +34,11 @@ class SubmitApi(Publisher):
             value: The job's value.
             **options: These options of `publish`: `key`, `headers`, `partition`, `timeout`, `priority`, `expires`,
                 `delay`, `deliver_at`, `dedup_id`, `dedup_for`, `timer_id` and `replace`. Also `unique`, a name:
-                nothing is submitted while a job with this name and the same key is unfinished.
+                nothing is submitted while a job with this name and the same key is unfinished. Or `name`, for
+                `named`: nothing is submitted while any job of the topic has it.
 
         Returns:
-            The job or, for a duplicate `dedup_id`, `timer_id` or `unique` name, the first job.
+            The job or, for a duplicate `dedup_id`, `timer_id`, `unique` or `name`, the first job.
 
         Raises:
             CorgiError: As for `publish`, or `invalid-argument` for a topic without results. `duplicate` if
@@ -55,6 +56,10 @@ class SubmitApi(Publisher):
             CorgiError: `invalid-argument` for a malformed ID.
         """
         return SubmittedJob(self._submitter.watch, parse_id(id), bytes)
+
+    def named(self, topic: str, name: str) -> SubmittedJob[bytes]:
+        """Like `job`, for the job of a topic that has this name. Its state is "unknown" while none has."""
+        return SubmittedJob(self._submitter.watch, named(topic_name(topic), name), bytes)
 
     async def request(
         self, topic: str, value: Value, *, timeout: Duration = "10s", **options: Unpack[RequestOptions]

@@ -2,6 +2,7 @@
 
 ``mail/0@17~TOKEN`` is a stored job, and ``mail/0/TIMER~TOKEN~DUE`` a delayed one. ``mail~TOKEN`` is the ID of a job
 that was submitted through an outbox, before it had a position; ``JobWatch.locate`` finds that. An ID never changes.
+``mail~name=NAME`` stands for the job that has this name, and is located in the same way.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import FIRST_OFFSET, TOKEN, TOKEN_CHARACTERS, offset_in, token_of
+from corgi.base.job_results import FIRST_OFFSET, JOB_NAME_CHARACTERS_MAX, TOKEN, TOKEN_CHARACTERS, offset_in, token_of
 from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.base.records import Header
 from corgi.client.messages import Message
@@ -23,12 +24,19 @@ _TOKEN = f"~([0-9a-f]{{{TOKEN_CHARACTERS}}})"
 _TOPIC = r"([A-Za-z0-9._-]{1,249})"
 _PARTITION = _TOPIC + r"/([0-9]{1,5})"
 _UNLOCATED = re.compile(_TOPIC + _TOKEN)
+_NAMED = re.compile(_TOPIC + f"~name=(.{{1,{JOB_NAME_CHARACTERS_MAX}}})")
 _STORED = re.compile(_PARTITION + r"@([0-9]{1,18})" + _TOKEN)
 _DELAYED = re.compile(_PARTITION + f"/((?:[0-9a-f]{{2}}){{1,{TIMER_ID_BYTES_MAX}}})" + _TOKEN + r"~([0-9]{1,18})")
 
 
+class ByName(JobQuery, frozen=True, array_like=True, gc=False):
+    """The query of a job of which only a name is known. It is never sent."""
+
+    name: str = ""
+
+
 class JobAddress(NamedTuple):
-    """Where to ask about a job. With ``ANY_PARTITION``, only its token is known."""
+    """Where to ask about a job. With ``ANY_PARTITION``, only its token or a name is known."""
 
     topic: str
     partition: int
@@ -38,6 +46,8 @@ class JobAddress(NamedTuple):
     def id(self) -> str:
         query = self.query
         if self.partition == ANY_PARTITION:
+            if isinstance(query, ByName):
+                return f"{self.topic}~name={query.name}"
             return f"{self.topic}~{query.token.decode()}"
         if query.timer:
             return f"{self.topic}/{self.partition}/{query.timer.hex()}~{query.token.decode()}~{query.due_ms}"
@@ -74,7 +84,7 @@ def is_submitted(id_: object) -> bool:
 
 def is_job_id(text: str) -> bool:
     """Return whether this is the valid ID of a submitted job."""
-    return any(form.fullmatch(text) for form in (_STORED, _DELAYED, _UNLOCATED))
+    return any(form.fullmatch(text) for form in (_STORED, _DELAYED, _UNLOCATED, _NAMED))
 
 
 def parse_id(id_: object) -> JobAddress:
@@ -87,13 +97,28 @@ def parse_id(id_: object) -> JobAddress:
         return JobAddress(found[1], int(found[2]), query)
     if found := _UNLOCATED.fullmatch(text):
         return unlocated(found[1], found[2].encode())
-    hint = "use the id of the job that mq.submit has returned"
+    if found := _NAMED.fullmatch(text):
+        return named(found[1], found[2])
+    hint = "use the id of the job that mq.submit has returned, or TOPIC~name=NAME"
     raise CorgiError("invalid-argument", f"{id_!r:.300} is not the ID of a submitted job", hint=hint)
 
 
 def unlocated(topic: str, token: bytes) -> JobAddress:
     """Return the address of a job that has no position yet."""
     return JobAddress(topic, ANY_PARTITION, JobQuery(token))
+
+
+def named(topic: str, name: object) -> JobAddress:
+    """Return the address of the job that has a name. Raises "invalid-argument"."""
+    return JobAddress(topic, ANY_PARTITION, ByName(b"", name=job_name(name)))
+
+
+def job_name(name: object) -> str:
+    """Validate the name of a job. Raises "invalid-argument"."""
+    if not (isinstance(name, str) and 0 < len(name) <= JOB_NAME_CHARACTERS_MAX and name.isprintable()):
+        text = f"the name of a job must be 1 to {JOB_NAME_CHARACTERS_MAX} printable characters, not {name!r:.300}"
+        raise CorgiError("invalid-argument", text, hint="pass a number or a UUID as str(value)")
+    return name
 
 
 def new_token(shell: Shell) -> bytes:

@@ -46,8 +46,8 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         state: "delayed", "ready", "running" or "retrying" until the job ends. Then "succeeded", "dead", "cancelled",
-            "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A job from an
-            outbox is "unknown" while the cluster has no record of it.
+            "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A name, or a job
+            from an outbox, is "unknown" while the cluster has no record of it.
         error: The error of a dead job, or a further explanation of another ending, or "".
         progress: The value of its handler's last call of `message.progress`, or None.
         steps: The steps of a function's job, with its children. While it waits for one, its state is "waiting".
@@ -103,7 +103,7 @@ class SubmittedJob(Generic[R]):
 
     @property
     def duplicate(self) -> bool:
-        """Whether nothing was submitted, because this earlier job has the same `dedup_id`, `timer_id` or `unique`."""
+        """Whether nothing was submitted, as this earlier job has its `dedup_id`, `timer_id`, `unique` or `name`."""
         return self._duplicate
 
     async def result(self, timeout: Duration | None = "1m") -> R:

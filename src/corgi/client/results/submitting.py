@@ -23,8 +23,9 @@ from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.publish.timers import Timer, timer_parts
-from corgi.client.results.ids import JobAddress, new_token
+from corgi.client.results.ids import JobAddress, job_name, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
+from corgi.client.results.names import submit_named
 from corgi.client.results.watch import JobWatch, ask_about
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import read_before_write, route_of, time_left
@@ -64,6 +65,10 @@ class SubmitOptions(RequestOptions, total=False):
     timer_id: str | None
     replace: bool
     unique: str | None
+    name: str | None
+
+
+_NAMED_OPTIONS = RequestOptions.__optional_keys__ | {"name", "timeout", "expires", "delay", "deliver_at"}
 
 
 class PreparedJob(NamedTuple):
@@ -114,6 +119,8 @@ class Submitter:
         if options:
             check_job_options(topic, route.settings, priority, expires=expires is not None)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
+        if options.get("name") is not None:
+            return await self._submit_named(route, value, decode, options, headers)
         if options.get("unique") is not None:
             return await self._submit_unique(topic, value, decode, options, headers, once)
         if options.get("replace", False) is not False:
@@ -227,6 +234,27 @@ class Submitter:
         _, partition, name = timer_parts(timer.id)
         query = JobQuery(job_results.token_of(headers) or b"", timer=name, due_ms=timer.due, scope=self._scope(topic))
         return SubmittedJob(self.watch, JobAddress(topic, partition, query), decode)
+
+    async def _submit_named(
+        self,
+        route: TopicRoute,
+        value: Value,
+        decode: Callable[[bytes], R],
+        options: SubmitOptions,
+        headers: list[Header],
+    ) -> SubmittedJob[R]:
+        given = [option for option, one in options.items() if one is not None and one is not False]
+        if others := sorted(set(given) - _NAMED_OPTIONS):
+            hint = "a name already refuses a second job; a running function can also call job.add_name"
+            raise CorgiError("invalid-argument", f"name cannot be combined with {' or '.join(others)}", hint=hint)
+        token, timeout = job_results.token_of(headers) or b"", options.get("timeout")
+        fields = as_bytes(options.get("key"), "key"), as_bytes(value, "value"), with_current_trace(headers) or []
+        holder = await submit_named(
+            self._shell, route, job_name(options["name"]), token, fields, partition=options.get("partition"),
+            delay=options.get("delay"), deliver_at=options.get("deliver_at"),
+            timeout_s=0.0 if timeout is None else seconds(timeout, "timeout"),
+        )  # fmt: skip
+        return SubmittedJob(self.watch, holder, decode, duplicate=holder.query.token != token)
 
     async def _submit_unique(
         self,

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from corgi.base.backoff import Backoff
 from corgi.base.errors import OK, CorgiError
 from corgi.base.job_results import UNFINISHED
-from corgi.client.results.ids import ANY_PARTITION, JobAddress
+from corgi.client.results.ids import ANY_PARTITION, ByName, JobAddress
+from corgi.client.results.names import find_name
 from corgi.client.transport.requests import ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import TopicInfo
@@ -134,7 +135,7 @@ class JobWatch:
             isolation.end_wait(address.query.token)
 
     async def locate(self, address: JobAddress) -> JobAddress | None:
-        """Return an address with a partition, or None if the cluster does not know this job from an outbox."""
+        """Return an address with a partition, or None if the cluster does not know this name or outbox job."""
         return await self._search(address, wait=False) if address.partition == ANY_PARTITION else address
 
     async def await_location(self, address: JobAddress) -> JobAddress:
@@ -156,6 +157,8 @@ class JobWatch:
         info = await _topic_info(self.shell, address.topic, cached=True)
         if info is None:
             return None
+        if isinstance(address.query, ByName):
+            return await find_name(self.shell, address.topic, address.query.name)
         answers: list[asyncio.Future[Report]] = [self.shell.loop.create_future() for _ in info.groups]
         for partition, answer in enumerate(answers):
             lane = _Lane(address.topic, partition, wait, follows_progress=False)

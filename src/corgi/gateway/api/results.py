@@ -35,6 +35,9 @@ Unique = Annotated[
     str | None,
     QueryParameter(description="A name. While a job with it and the same key is unfinished, that job is returned."),
 ]
+JobName = Annotated[
+    str | None, QueryParameter(description="Makes `TOPIC~name=NAME` its ID. If a job has the name, that is returned.")
+]
 _SUBMIT = {"raw_body": True, "query": Options, "query_except": ("timestamp",), "idempotent": True}
 _REQUEST = {"raw_body": True, "query": Options, "query_except": ("timestamp", "delay", "deliver_at", "expires")}
 
@@ -46,7 +49,7 @@ class Submitted(msgspec.Struct):
         id: Its ID. Keep it as private as the result.
         url: The path at which to read it, wait for it or cancel it. The header `Location` has it too.
         events_url: The path of its event stream.
-        duplicate: Nothing was stored, because this earlier job has the same `Idempotency-Key` or `unique` name.
+        duplicate: Nothing was stored, because this earlier job has the same `Idempotency-Key`, `unique` or `name`.
     """
 
     id: str
@@ -157,14 +160,14 @@ class NewJobBatch(msgspec.Struct, forbid_unknown_fields=True):
 
 @post("/topics/{topic:str}/jobs", status_code=202, opt=_SUBMIT)
 async def submit_job(
-    request: GatewayRequest, gateway: Shared, mq: Client, topic: TopicPath, unique: Unique = None
+    request: GatewayRequest, gateway: Shared, mq: Client, topic: TopicPath, unique: Unique = None, name: JobName = None
 ) -> Response[Submitted]:
     """Submit a job
 
     Stores a job in a topic that was created with `results`. The body and the headers are treated as in a publish.
     """
-    value, arguments = await single_message(request.scope, request.receive, ignored=("unique",))
-    job = await traced(request.scope["headers"], mq.submit(topic, value, unique=unique, **arguments))
+    value, arguments = await single_message(request.scope, request.receive, ignored=("unique", "name"))
+    job = await traced(request.scope["headers"], mq.submit(topic, value, unique=unique, name=name, **arguments))
     url, events_url = _urls(gateway, job.id)
     return Response(Submitted(job.id, url, events_url, job.duplicate), headers={"location": url})
 

@@ -21,7 +21,7 @@ from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.dead_letters import encode_letters
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.flows import Entry
-from corgi.base.ids import Offset
+from corgi.base.ids import DELAY, Offset
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields
 from corgi.broker.key_index.newest import NewestMessages
@@ -53,10 +53,14 @@ class Round:
     Attributes:
         heads: The heads that the changes have asked for, as they will be stored. None is no head.
         jobs: Batches for the partition of the jobs. ``job_offsets`` has their offsets once they are stored.
+        timers: Batches for `__delay`.
+        steps_end: The end of the log of the steps before this round.
         read: The tokens whose journals an attempt reads after this round.
     """
 
-    def __init__(self, heads: dict[bytes, Head | None], cursors: Cursors, now_ms: int) -> None:
+    def __init__(self, heads: dict[bytes, Head | None], cursors: Cursors, now_ms: int, steps_end: int) -> None:
+        self.steps_end = steps_end
+        self.timers: list[Buffer] = []
         self.heads = heads
         self.cursors = cursors
         self.now_ms = now_ms
@@ -239,7 +243,7 @@ class Journals:
 
     async def _apply(self, changes: list[_Change]) -> None:
         before = await self.heads({token: None for change in changes for token in change.tokens})
-        round_ = Round(dict(before), self.cursors, self._host.wall_ms())
+        round_ = Round(dict(before), self.cursors, self._host.wall_ms(), self.log.end)
         results = [change.edit(round_) for change in changes]
         for token in round_.read:
             self.watched.unread.pop(token, None)
@@ -280,6 +284,7 @@ class Journals:
         jobs = self.part.log
         appends: list[tuple[Any, int, Buffer]] = [(jobs.topic, jobs.partition, batch) for batch in round_.jobs]
         appends += [(self.log.topic, self.log.partition, batch) for batch in encode_letters(round_.records)]
+        appends += [(DELAY, int(self.part.group), batch) for batch in round_.timers]
         body = encode_data(appends, _ATOMIC)
         outcome = await submit(
             self._host, self.part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=self.part.ballot

@@ -17,6 +17,7 @@ from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.endings import Endings, Hold, Order
 from corgi.broker.queues.flows.journals import Journals
+from corgi.broker.queues.flows.name_holders import NameHolders
 from corgi.broker.queues.flows.notices import Finisher, Inbox, Reports
 from corgi.broker.queues.flows.steps_topics import StepsTopics
 from corgi.broker.queues.flows.sweeper import Sweeper
@@ -49,6 +50,7 @@ class Tools(NamedTuple):
     endings: Endings
     topics: StepsTopics
     reports: Reports
+    holders: NameHolders
 
 
 class FlowLeader:
@@ -128,7 +130,7 @@ class FlowLeader:
 
     async def _sweep(self) -> None:
         tools = self._tools
-        sweeper = Sweeper(tools.host, tools.newest, tools.reports, self.journals)
+        sweeper = Sweeper(tools.host, tools.newest, tools.reports, self.journals, tools.holders)
 
         async def sweep() -> None:
             await tools.sleeps.sleep(await sweeper.sweep())

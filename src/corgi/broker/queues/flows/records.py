@@ -2,7 +2,7 @@
 
 | Key | Value |
 |---|---|
-| ``TOKEN`` | The ``Head`` of a flow or a child |
+| ``TOKEN`` | The ``Head`` of a flow or a child, or under a name's digest that of the name (``names``) |
 | ``TOKEN/N`` | The entry N of its journal |
 | ``watch/N`` | One of BUCKETS lists of ``Watched`` jobs, so that a new leader need not read all heads |
 | ``notice/…`` | A ``Notice`` from the leader of another partition, until it is applied |
@@ -23,12 +23,26 @@ from corgi.base.decoding import decode_or_none
 from corgi.base.flows import Entry, Parent
 from corgi.base.job_results import SUPPLEMENT, TOKEN_CHARACTERS, supplement_in
 from corgi.base.records import Header, RecordFields
+from corgi.wire.outcome_messages import JobQuery
 
 BUCKETS = 1024
 BUCKET_RUN = 32  # consecutive offsets share a bucket, so that a batch of jobs rewrites few
 CURSORS_KEY = b"cursors"
 NOTICE_PREFIX = b"notice/"
 T = TypeVar("T")
+
+
+class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The job that has a name, with the fields of its ID."""
+
+    token: bytes
+    offset: int = -1
+    timer: bytes = b""
+    due_ms: int = 0
+
+    @property
+    def query(self) -> JobQuery:
+        return JobQuery(self.token, self.offset, self.timer, self.due_ms)
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -51,6 +65,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
         forgiven: The number of attempts in this run that have failed before the last step was stored.
         deadlines: By the digest of its name, until when a wait without a value accepts one. It is 0 if that has ended.
         is_handled: Its parent has gone past its failure.
+        holder: In the head of a name, its job. Until it has one, the head has a ``reservation``.
     """
 
     born_ms: int
@@ -74,6 +89,8 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     forgiven: int = 0
     deadlines: dict[bytes, int] | None = None
     is_handled: bool = False
+    holder: NameHolder | None = None
+    reservation: bytes = b""
 
     def with_wake_up(self) -> Head:
         """Return this head with a new wake-up, for its next version."""

@@ -42,7 +42,7 @@ _WITH_PUBLIC_VALUES = (EntryKind.CALL, EntryKind.SUBMITTED)  # but the digest of
 Key = tuple[TopicId, int]
 
 
-def _runs_jobs(check: Check, name: str) -> None:
+def runs_jobs(check: Check, name: str) -> None:
     check.topic(Operation.READ, name)
     if (topic := check.topics.get(name)) is not None:
         check.group(Operation.READ, topic.settings.results_group)
@@ -52,14 +52,14 @@ def _may_update(check: Check, message: f.UpdateFlows, _: memoryview) -> None:
     """Require a worker's rights. A cancellation later writes to the topics of its calls, so they need Write."""
     check.topic_id(Operation.READ, message.topic)
     if (topic := check.topics.by_id.get(message.topic)) is not None:
-        _runs_jobs(check, topic.name)
+        runs_jobs(check, topic.name)
     for name in sorted({one.text for flow in message.flows for one in flow.entries if one.kind == EntryKind.CALL}):
         check.topic(Operation.WRITE, name)
 
 
 def _may_submit(check: Check, message: f.SubmitChildren, _: memoryview) -> None:
     check.manages(message.topic)
-    _runs_jobs(check, message.parent.topic)
+    runs_jobs(check, message.parent.topic)
 
 
 class Flows(Service):
@@ -221,6 +221,15 @@ class Flows(Service):
     def has_steps(self, topic: TopicId) -> bool:
         source = self._host.meta.topics.by_id.get(topic)
         return source is not None and self._tools.topics.existing(source) is not None
+
+    async def journals_of(self, part: Partition) -> Journals:
+        """Return the writer of a partition's heads. Raises CorgiError."""
+        return (await self._leader_of(part)).journals
+
+    def stored_journals(self, part: Partition) -> Journals | None:
+        """Return a reader of a partition's heads, if it has steps."""
+        log = self._steps_log(part)
+        return None if log is None else Journals(self._host, self._tools.newest, self._read, part, log)
 
     async def continued(self, part: Partition, token: bytes, offset: Offset) -> None:
         """Note that the copy of a dead letter continues a job. Raises CorgiError."""

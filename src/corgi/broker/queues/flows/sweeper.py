@@ -22,6 +22,7 @@ from corgi.base.setting_values import UNLIMITED
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.flows import records
 from corgi.broker.queues.flows.journals import ROUND_WEIGHT, Journals, Round
+from corgi.broker.queues.flows.name_holders import NameHolders
 from corgi.broker.queues.flows.notices import Reports
 from corgi.broker.queues.flows.records import Head
 from corgi.broker.service.end_notices import results_beside
@@ -48,7 +49,10 @@ class _Letters(NamedTuple):
 
 
 class Sweeper:
-    def __init__(self, host: ServiceHost, newest: NewestMessages, reports: Reports, journals: Journals) -> None:
+    def __init__(
+        self, host: ServiceHost, newest: NewestMessages, reports: Reports, journals: Journals, holders: NameHolders
+    ) -> None:
+        self._holders = holders
         self._host = host
         self._newest = newest
         self._reports = reports
@@ -67,7 +71,10 @@ class Sweeper:
         if end == self._read_to:
             return min(max(keep_ms / 4000, PAUSE_S[0]), PAUSE_S[1])
         current = await self._journals.heads(found)
-        if heads := {token: head for token, head in found.items() if head == current[token]}:
+        heads = {token: head for token, head in found.items() if head == current[token]}
+        if names := {key: heads.pop(key) for key, head in list(heads.items()) if head.holder or head.reservation}:
+            await self._holders.sweep(self._journals, names)
+        if heads:
             await self._visit(heads, results, end)
         self._read_to = end
         return 0.0

@@ -400,6 +400,10 @@ class CorgiForwarders:
         """
         return SubmittedJob(self._thread, self._thread.call_sync(lambda: self._mq.job(id)))
 
+    def named(self, topic: str, name: str) -> SubmittedJob[bytes]:
+        """Like `job`, for the job of a topic that has this name. Its state is "unknown" while none has."""
+        return SubmittedJob(self._thread, self._thread.call_sync(lambda: self._mq.named(topic, name)))
+
     def request(
         self, topic: str, value: Value, *, timeout: Duration = "10s", **options: Unpack[RequestOptions]
     ) -> bytes:

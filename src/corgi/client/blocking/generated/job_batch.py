@@ -71,7 +71,7 @@ class JobBatch(Generic[R]):
 
     @property
     def duplicate(self) -> bool:
-        """Whether nothing was submitted, because this earlier job has the same `dedup_id`, `timer_id` or `unique`."""
+        """Whether nothing was submitted, as this earlier job has its `dedup_id`, `timer_id`, `unique` or `name`."""
         return self._batch.duplicate
 
     def status(self) -> JobStatus:

@@ -35,6 +35,10 @@ class JobTopicForwarders(Generic[V, R]):
         """Like `Corgi.job`, with a decoded result."""
         return SubmittedJob(self._thread, self._thread.call_sync(lambda: self._topic.job(id)))
 
+    def named(self, name: str) -> SubmittedJob[R]:
+        """Like `Corgi.named`, with a decoded result."""
+        return SubmittedJob(self._thread, self._thread.call_sync(lambda: self._topic.named(name)))
+
     def request(self, value: V, *, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Like `Corgi.request`, with a decoded result."""
         return self._thread.call(

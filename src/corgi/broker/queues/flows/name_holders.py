@@ -1,0 +1,53 @@
+"""The lifetime of a job's name. It is free once the job's ID would no longer return an outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from corgi.broker.queues.flows.journals import Journals, Round
+from corgi.broker.queues.flows.notices import Reports
+from corgi.broker.queues.flows.records import Head
+from corgi.broker.queues.outcomes.sources import History
+from corgi.broker.queues.partition import Partition
+from corgi.broker.service.end_notices import results_beside
+from corgi.broker.service.host import ServiceHost
+from corgi.wire.outcome_messages import JobQuery
+
+_LOST = ("result_expired", "deleted", "unknown")
+
+
+class NameHolders:
+    """Its methods raise CorgiError."""
+
+    def __init__(self, host: ServiceHost, reports: Reports, history: History) -> None:
+        self._host = host
+        self._reports = reports
+        self._history = history
+
+    async def of(self, part: Partition, head: Head | None) -> JobQuery | None:
+        """Return the job that has a name, unless the name is free. A job without a report is in doubt, and keeps it."""
+        if head is None or head.holder is None:
+            return None
+        job = head.holder.query
+        if job.offset < 0 and not job.timer:  # the round that adds its offset has not been stored
+            group, now_ms = self._host.groups[part.group], self._host.wall_ms()
+            found = await self._history.find(group, part.log, [job.token], head.origin, now_ms)
+            job = replace(job, offset=found.get(job.token, -1))
+        if results_beside(self._host, part.group, part.log) is None:  # as in a standby
+            return job
+        return None if any(report.state in _LOST for report in await self._reports(part, [job])) else job
+
+    async def sweep(self, journals: Journals, heads: Mapping[bytes, Head]) -> None:
+        """Delete old reservations and free names. Write the others again, which puts them off until the next visit."""
+        jobs = {key: await self.of(journals.part, head) for key, head in heads.items()}
+        await journals.change(heads, partial(_keep_held, heads, jobs))
+
+
+def _keep_held(heads: Mapping[bytes, Head], jobs: Mapping[bytes, JobQuery | None], round_: Round) -> None:
+    for key, head in heads.items():
+        if round_.heads[key] == head:
+            job, holder = jobs[key], head.holder
+            round_.put(key, replace(head, holder=replace(holder, offset=job.offset)) if job and holder else None)
