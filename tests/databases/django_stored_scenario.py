@@ -1,5 +1,6 @@
 """A Django project with a stored outbox. ``test_stored_outbox`` runs ``check`` in a new process."""
 
+import asyncio
 import json
 import os
 from contextlib import closing
@@ -23,7 +24,6 @@ from corgi.contrib.django.outbox.search_path import unpooled
 from corgi.contrib.jobs import process_client
 from corgi.contrib.jobs.workers import TIMEOUTS
 from corgi.contrib.stored_outbox import relay
-from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S, eventually_sync
 
 PREFIX = os.environ["OUTBOX_PREFIX"]
@@ -154,7 +154,13 @@ def check_function():
 
     with transaction.atomic():
         job_id = double.sync.submit_in(connection, 21)
-    RunningBroker(os.environ["CORGI_CLUSTER"]).run_until_idle_sync(app)
+
+    async def run():
+        await app.run(until_idle=True)  # it creates the topic
+        await app.outbox._drain(os.environ["CORGI_CLUSTER"])
+        await app.run(until_idle=True)
+
+    asyncio.run(run())
     assert double.sync.job(job_id).result(PATIENCE_S) == 42
 
 

@@ -443,6 +443,7 @@ class Connecting:
             encrypt = Encryption(endpoint.tls).wrap
             shell = Shell(options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
             shell.core.credentials.certificate = bool(endpoint.tls.cert)
+        shell.wall = Shell.test_clocks.get(tuple(endpoint.addresses), shell.wall)
         if file is not None:
             shell.core.credentials.reload_password = file.reload
         if endpoint.token_source is not None:

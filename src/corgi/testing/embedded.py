@@ -18,6 +18,7 @@ from corgi.base.auth.credentials import new_credentials
 from corgi.base.auth.security import OPEN, Security
 from corgi.base.directory import UserRecord
 from corgi.base.ids import NodeId
+from corgi.base.ports import Clock
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import Connecting, Corgi, connect
 from corgi.server.runtime.drive import Driver, FolderWriter
@@ -67,6 +68,7 @@ class Broker:
         self._temporary: Path | None = None
         self._folder: Folder | None = None
         self._driver: Driver | None = None
+        self._clock: Clock | None = None  # the fixture sets its own
         self._watching = ExitStack()
 
     async def start(self) -> None:
@@ -87,6 +89,7 @@ class Broker:
                 host=LOOPBACK,
                 recovered=self._folder.mark_recovered,
                 notes=FolderWriter.of(self._folder),
+                clock=self._clock,
                 security=self._security,
                 kafka_listen={KAFKA: (LOOPBACK, 0)} if self._kafka else {},
             )

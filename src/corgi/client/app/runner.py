@@ -26,14 +26,12 @@ from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.consume.run import run_supervised
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
-from corgi.client.flows.replay.flow import Skips
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.steps import Worker
 from corgi.client.results.watch import outlast_outage
 
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
-NO_SKIPS = Skips()
 
 
 class AppHooks(NamedTuple):
@@ -53,8 +51,6 @@ class AppRun(HandlerRun):
         hooks: AppHooks,
         concurrency: int,
         stop: asyncio.Event | None,
-        *,
-        skips: Skips = NO_SKIPS,
     ) -> None:
         shell = mq._shell
         options = consume_options(shell, list(functions), GROUP)
@@ -65,11 +61,10 @@ class AppRun(HandlerRun):
         )  # fmt: skip
         self._mq = mq
         self._functions = functions
-        self._skips = skips
         self._updates = JournalUpdates(mq)
         # The event loop's own executor has few threads, and the client needs them to resolve names.
         self._step_threads = handler_pool(THREADS_MAX, "corgi-step")
-        self._worker = Worker(self._updates, skips, self._step_threads, hooks.steps)
+        self._worker = Worker(self._updates, self._step_threads, hooks.steps)
         handlers = {topic: FunctionHandler(one, hooks.jobs, self._worker) for topic, one in functions.items()}
         self._newer = {topic: NewerJobs(mq, functions[topic], handler) for topic, handler in handlers.items()}
         super().__init__(
@@ -108,8 +103,7 @@ class AppRun(HandlerRun):
         self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool
     ) -> HandlerRunner:
         for topic, function in self._functions.items():
-            policy = replace(function._execution.policy, chance=self._shell.chance)
-            failures.topic_policies[topic] = replace(policy, backoff_s=0.0) if self._skips.backoffs else policy
+            failures.topic_policies[topic] = replace(function._execution.policy, chance=self._shell.chance)
         self._worker.runner = LendingRunner(self._shell, self._run_options, failures, None, targets)
         return self._worker.runner
 

@@ -29,7 +29,6 @@ from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.consume.topic_wait import topics_exist
 from corgi.client.core.routing import TopicRoute
 from corgi.client.core.subscriber import Start
-from corgi.client.messages import TopicDescription
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 
@@ -94,10 +93,6 @@ class HandlerRun:
     def is_busy(self) -> bool:
         """Whether a handler runs, or the run does not know its topics yet."""
         return self._awaits_topics or any(runner.running for runner in self._runners)
-
-    async def is_idle(self, topic: TopicDescription, ends: dict[tuple[str, int], int], *, is_settled: bool) -> bool:
-        """Return whether a topic with queues has nothing left. Add the ends of other partitions that show activity."""
-        return is_settled
 
     def commit_positions(self) -> None:
         """Commit how far the plain topics were read. Otherwise only a settled message causes a commit."""

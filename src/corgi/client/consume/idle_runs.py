@@ -128,7 +128,7 @@ class IdleRuns:
         ends = {(topic.name, one.partition): one.end for topic in topics for one in topic.partitions}
         for topic in topics:
             if ParsedSettings.of(topic.config).queues:
-                is_finished = await work.is_idle(topic, ends, is_settled=_is_settled(topic, progress))
+                is_finished = _is_settled(topic, progress)
             else:
                 is_finished = await self._is_committed(topic, progress, committed=work.options.committed)
             if not is_finished:

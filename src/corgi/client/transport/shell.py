@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from importlib import import_module
+from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import plural
@@ -56,6 +57,8 @@ class Shell:
     ``on_close`` holds the callbacks to await during a graceful close, and ``on_disconnect`` those for any close.
     A handler's lookup of a topic's key first awaits those in ``before_lookup``.
     """
+
+    test_clocks: ClassVar[dict[tuple[Address, ...], Callable[[], float]]] = {}  # the ``wall`` for a test's broker
 
     def __init__(
         self,

@@ -16,7 +16,6 @@ from corgi.client.consume.handlers.threads import LENT_MAX
 from corgi.client.consume.leases.held_messages import QueueMessage
 
 FULL_S = 60.0  # for which a job is postponed if too many attempts wait in memory
-SETTLED_S = 1.0  # for which a test's run lets an attempt wait, before it believes that its branches do nothing
 
 
 class Lender(Protocol):
@@ -25,16 +24,13 @@ class Lender(Protocol):
     def evict(self, limit_s: float) -> None:
         """End the attempt, and postpone its job for at most this time."""
 
-    async def is_idle(self) -> bool:
-        """Return whether it still waits, and has read all its news."""
-
 
 class LendingRunner(ResultRunner):
     """See the module."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._lent: dict[Attempt, tuple[Lender, float]] = {}  # each with the time at which it has begun to wait
+        self._lent: dict[Attempt, Lender] = {}
 
     def is_interrupted(self, attempt: Attempt) -> bool:
         """Return whether the worker has a reason to end an attempt. The application cancels tasks for its own."""
@@ -44,12 +40,6 @@ class LendingRunner(ResultRunner):
         """Return whether a lost lease, a timeout or a stop has ended an attempt."""
         return attempt.revoked or (attempt.timeout is not None and attempt.timeout.expired()) or self._is_cancelled()
 
-    async def count_idle(self, topic: str) -> int:
-        """Return how many of a topic's attempts only wait."""
-        latest = self._loop.time() - SETTLED_S
-        lent = [(cast("QueueMessage", attempt.message).topic, *one) for attempt, one in self._lent.items()]
-        return sum([await lender.is_idle() for name, lender, since in lent if name == topic and since <= latest])
-
     def lend(self, attempt: Attempt, lender: Lender) -> None:
         """Let another job have an attempt's slot and stop its timeout, or else evict it."""
         if self._is_ending() or self.is_interrupted(attempt):
@@ -57,7 +47,7 @@ class LendingRunner(ResultRunner):
         elif len(self._lent) >= LENT_MAX:
             lender.evict(FULL_S)
         else:
-            self._lent[attempt] = lender, self._loop.time()
+            self._lent[attempt] = lender
             self._count(attempt, 1)
             if attempt.timeout is not None:
                 attempt.timeout.reschedule(None)
@@ -81,13 +71,13 @@ class LendingRunner(ResultRunner):
     def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
         """A thread that waits would not notice that its message is marked."""
         super().cancelled(messages)
-        for attempt, (lender, _) in list(self._lent.items()):
+        for attempt, lender in list(self._lent.items()):
             if self.is_interrupted(attempt) and self._is_in_thread(cast("QueueMessage", attempt.message)):
                 lender.evict(0)
 
     def _drain(self) -> None:
         super()._drain()
-        for lender, _ in list(self._lent.values()):
+        for lender in list(self._lent.values()):
             lender.evict(0)
 
     def _count(self, attempt: Attempt, change: int) -> None:

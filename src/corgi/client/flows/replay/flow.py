@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -36,14 +36,6 @@ ENTRIES_PER_UPDATE = 100
 NOTE_AFTER_S = 0.02  # most cancellations are gone past by then, or have failed the attempt
 _CAN_FAIL_LATER = (EntryKind.CALL, EntryKind.WAIT)
 _MISUSES = ("invalid-argument", "codec", "record-too-large")
-
-
-class Skips(NamedTuple):
-    """What a test does not wait for."""
-
-    backoffs: bool = False
-    sleeps: bool = False
-    timeouts: bool = False
 
 
 @dataclass(slots=True)
@@ -86,13 +78,11 @@ class Flow:
         updates: JournalUpdates,
         runner: LendingRunner,
         attempt: Attempt,
-        skips: Skips,
         branches: Branches,
         task: asyncio.Task[None] | None,
     ) -> None:
         self.updates = updates
         self.job = cast("Delivered[bytes]", attempt.copy)
-        self.skips = skips
         self.journal = updates.journal_of(token_of_flow(self.job))
         self.interruption: Exception | None = None
         self.hides_errors = False

@@ -84,6 +84,7 @@ class Idleness:
             self._following = self._loop.call_later(FOLLOW_PAUSE_S, self._follow_unless_suspending)
 
     async def is_idle(self) -> bool:
+        """Return whether a staying attempt still waits, and has read all its news."""
         known = self._flow.journal.count
         await asyncio.wait([self._flow.spawn(self._flow.update())])
         return self._attempt.is_lent and self._flow.journal.count == known

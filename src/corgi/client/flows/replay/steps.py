@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
@@ -14,7 +14,7 @@ from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.retry_policy import Rejected, RetryPolicy, Waiting, error_text
 from corgi.client.flows.replay.branches import Branches, Watched, watch_tasks
 from corgi.client.flows.replay.errors import FinalError, Interrupted, StepError, leaves
-from corgi.client.flows.replay.flow import Flow, Skips
+from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.threads import Threads
@@ -27,10 +27,10 @@ class Worker:
     """What the flows of one run share. ``hooks`` are those around each step."""
 
     updates: JournalUpdates
-    skips: Skips
     step_threads: Executor
     hooks: Hooks
     runner: LendingRunner = field(init=False)
+    on_flow: ClassVar[Callable[[Flow], None] | None] = None  # during a test, whose clock must know what flows wait for
 
 
 class Steps:
@@ -58,7 +58,9 @@ class Steps:
         if self._flow is None:
             worker = self._worker
             task = None if self._in_thread else self._attempt.task
-            self._flow = Flow(worker.updates, worker.runner, self._attempt, worker.skips, self.branches, task)
+            self._flow = Flow(worker.updates, worker.runner, self._attempt, self.branches, task)
+            if Worker.on_flow is not None:
+                Worker.on_flow(self._flow)
         return self._flow
 
     def as_root(self, function: Awaitable[T]) -> Awaitable[T]:

@@ -91,7 +91,7 @@ class _Tries:
             elif failed is not None and failed.state == flows.BACKOFF:
                 self._backoffs += 1
                 if stored is None and journal.get(EntryKind.FAILED, name, operation.generation + 1) is None:
-                    await flow.wait(operation, Wait(None, 0 if flow.skips.backoffs else failed.time_ms + failed.number))
+                    await flow.wait(operation, Wait(None, failed.time_ms + failed.number))
             elif stored is not None and (failed is None or journal.position(stored) < journal.position(failed)):
                 value = stored_value(self._type.decode, stored, name)
                 await flow.receive(operation, journal.position(stored))

@@ -60,6 +60,7 @@ class Turns:
         active: The number of operations that are not parked, and of the requests that are made for them.
         changes: The number of calls of ``changed``.
         waits: The branches that wait for entries or times.
+        last_waits: What they waited for when the attempt ended.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Turns:
         self.active = 0
         self.changes = 0
         self.waits: dict[Future, Wait] = {}
+        self.last_waits: tuple[Wait, ...] = ()
         self.is_closed = False
         self._loop = loop
         self._branches = branches
@@ -145,6 +147,8 @@ class Turns:
             self._resume(future)
 
     def close(self) -> None:
+        if not self.is_closed:
+            self.last_waits = tuple(self.waits.values())
         self.is_closed = True
         self._end_patience()
         for future in list(self._parked):

@@ -26,7 +26,7 @@ async def sleep(flow: Flow, name: str, duration_ms: Callable[[], int]) -> None:
         def missing() -> int:
             return int(journal.end_of_sleep(begun) is None)
 
-        await flow.wait(operation, Wait(missing, 0 if flow.skips.sleeps else _due_ms(begun), is_sleep=True))
+        await flow.wait(operation, Wait(missing, _due_ms(begun), is_sleep=True))
         if missing() and begun.state == BY_TIME:  # an entry of another branch can end it before this one is stored
             flow.spawn_active(flow.update(Entry(EntryKind.ELAPSED, name)))
             await flow.wait(operation, Wait(missing, inf, is_sleep=True))
@@ -72,7 +72,7 @@ async def _await_ending(flow: Flow, operation: Operation, begun: Entry) -> Entry
 
     if missing() and journal.format and (operation.use or name in journal.closed_waits):
         flow.spawn_active(_reopen(flow, begun))
-    await flow.wait(operation, Wait(missing, 0 if flow.skips.timeouts and begun.number >= 0 else _due_ms(begun)))
+    await flow.wait(operation, Wait(missing, _due_ms(begun)))
     if not (journal.received(name, generation) or journal.get(EntryKind.ELAPSED, name, generation)):
         await _elapse(flow, operation, begun)
     return journal.received(name, generation)
