@@ -38,6 +38,9 @@ from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import connect_with_memory, has_password_file, options_of, outlast_refused_password
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.flows.replay.checkpoint_rows import CheckpointTable
+from corgi.client.flows.replay.checkpoints import DATABASE_PROVIDERS, Guard, StepDatabase
+from corgi.client.flows.replay.errors import StepError
 from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
@@ -69,14 +72,17 @@ __all__ = [
     "CHECK_LIMIT_MAX",
     "CHECK_MS_MAX",
     "CHECK_MS_MIN",
+    "DATABASE_PROVIDERS",
     "DECODER_LOCK",
     "HOT_MAX",
     "RETRY_OF",
     "Call",
     "CallAbandonedError",
     "Calls",
+    "CheckpointTable",
     "Draft",
     "Fate",
+    "Guard",
     "Handover",
     "Headers",
     "JobSnapshot",
@@ -88,6 +94,8 @@ __all__ = [
     "Pause",
     "QueueClients",
     "Reason",
+    "StepDatabase",
+    "StepError",
     "ThreadWaiter",
     "TopicRoute",
     "Waiter",

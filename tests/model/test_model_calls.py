@@ -71,6 +71,7 @@ EXEMPT = {
         "Received record_failure",
     ),
     "It stores a step and a name, and leaves the job as it is.": ("Context add_name",),
+    "It is a step, and tests/databases checks its writes.": ("Context transaction",),
     "It changes the cluster or its users, and no topic.": ("Corgi raise_level", "Nodes", "Tokens", "Users"),
 }  # fmt: skip
 STEP_CALLS = {call for kind in JobRun.step_kinds for call in kind.calls}

@@ -27,7 +27,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 from corgi.client.arguments import Duration, Headers, seconds
 from corgi.client.consume.delivered import Delivered
-from corgi.client.flows.replay import calls, naming, races, tries, waits
+from corgi.client.flows.replay import calls, checkpoints, naming, races, tries, waits
 from corgi.client.flows.replay.children import Call, first_token
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow
@@ -169,6 +169,39 @@ class Context:
         in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
         return await self._step(name, work, arguments, options, in_thread)
 
+    @overload
+    async def transaction(
+        self,
+        name: str,
+        database: object,
+        work: Callable[[Any, *A], Awaitable[R]],
+        *arguments: *A,
+        **options: Unpack[StepArguments],
+    ) -> R: ...
+    @overload
+    async def transaction(
+        self,
+        name: str,
+        database: object,
+        work: Callable[[Any, *A], R],
+        *arguments: *A,
+        **options: Unpack[StepArguments],
+    ) -> R: ...
+    async def transaction(
+        self,
+        name: str,
+        database: object,
+        work: Callable[[Any, *A], Any],
+        *arguments: *A,
+        **options: Unpack[StepArguments],
+    ) -> Any:
+        """Like `step`, but commit `work(connection, *arguments)` exactly once. It takes no `timeout`.
+
+        `database` is the engine of a stored outbox, a `sessionmaker` of that, or a Django alias.
+        """
+        in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
+        return await self._transaction(name, database, work, arguments, options, in_thread)
+
     async def call(
         self,
         name: str,
@@ -285,6 +318,25 @@ class Context:
         flow = self._flow(name)
         return await (run() if flow is None else tries.step(flow, name, type_, run, options))
 
+    async def _transaction(
+        self,
+        name: str,
+        source: object,
+        work: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        given: StepArguments,
+        in_thread: InThread,
+    ) -> Any:
+        type_, options = _step_arguments(name, work, given)
+        database, bound = checkpoints.prepared(name, source, work, arguments, options)
+        hooks = _NO_HOOKS if self._attempt is None else self._attempt.hooks
+        as_step = partial(run_work, name, hooks=hooks, context=self, in_thread=in_thread)
+        if (flow := self._flow(name)) is None:
+            return await as_step(partial(database.run, bound, checkpoints.Guard()))
+        key = self.idempotency_key(name).encode()
+        call = checkpoints.Transaction(database, key, bound, as_step, hooks != _NO_HOOKS, in_thread)
+        return await checkpoints.transaction(flow, name, type_, call, options)
+
     async def _call(self, name: str, function: Callee[*tuple[Any, ...], Any], call: Call, *, raises: bool) -> list[Any]:
         if (flow := self._flow(name)) is not None:
             return await calls.call(flow, name, call, raises=raises)
@@ -319,6 +371,21 @@ class BlockingContext:
         return cast(
             "R", attempt.threads.perform(self._context._step(name, work, arguments, options, in_thread), caller)
         )
+
+    def transaction(
+        self,
+        name: str,
+        database: object,
+        work: Callable[[Any, *A], R],
+        *arguments: *A,
+        **options: Unpack[StepArguments],
+    ) -> R:
+        """Like `Context.transaction`, in the caller's thread."""
+        if (attempt := self._context._attempt) is None:
+            return cast("R", checkpoints.run_directly(name, database, work, arguments))
+        caller = Caller()
+        operation = self._context._transaction(name, database, work, arguments, options, caller.run)
+        return cast("R", attempt.threads.perform(operation, caller))
 
     def gather(self, *branches: Callable[[], R]) -> list[R]:
         """Call each function in its own thread. Return their values, or raise the first one's error."""

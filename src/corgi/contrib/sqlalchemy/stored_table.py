@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.mysql import LONGBLOB
 
 from corgi import CorgiError
+from corgi._internal import DATABASE_PROVIDERS, CheckpointTable, StepDatabase
 from corgi.contrib.outbox.identity import MYSQL
 from corgi.contrib.outbox.rows import ID_CHARACTERS_MAX, ORIGIN_CHARACTERS_MAX
 from corgi.contrib.private import sqlalchemy as private
@@ -18,6 +19,7 @@ from corgi.contrib.sqlalchemy.connections import relay_transaction
 from corgi.contrib.sqlalchemy.database import NAME
 from corgi.contrib.sqlalchemy.outbox import check_producer
 from corgi.contrib.sqlalchemy.outbox_sql import check_engine, check_pool, qualified
+from corgi.contrib.sqlalchemy.step_databases import step_database
 from corgi.contrib.stored_outbox.journal import journal_name
 from corgi.contrib.stored_outbox.rows import TABLE
 from corgi.contrib.stored_outbox.statements import Result, Statements
@@ -78,6 +80,8 @@ class StoredTable:
         self._engine = engine
         self._table = table
         self._insert: sa.Insert | None = None
+        self._declared_name = table.fullname
+        DATABASE_PROVIDERS.add(self)
 
     def open(self, connection: sa.Connection) -> None:
         private.check()
@@ -99,8 +103,7 @@ class StoredTable:
     @contextmanager
     def begin(self, connection: sa.Connection) -> Iterator[Statements]:
         """Run a transaction of the relay."""
-        parts = connection.schema_for_object(self._table), self._table.name
-        name = ".".join(connection.dialect.identifier_preparer.quote(part) for part in parts if part)
+        name = self._name_on(connection)
         statements = Statements(partial(_execute, connection), connection.dialect.name, name, self.producer)
         try:
             with relay_transaction(connection):
@@ -108,6 +111,17 @@ class StoredTable:
         finally:
             if not connection.invalidated:
                 statements.restore_session()
+
+    def step_database(self, source: object) -> StepDatabase | None:
+        """Return the database of an engine or a session factory, for ``job.transaction``."""
+        return step_database(source, self._engine, self._declared_name, self._checkpoints_on)
+
+    def _checkpoints_on(self, connection: sa.Connection) -> CheckpointTable:
+        return CheckpointTable(partial(_execute, connection), connection.dialect.name, self._name_on(connection))
+
+    def _name_on(self, connection: sa.Connection) -> str:
+        parts = connection.schema_for_object(self._table), self._table.name
+        return ".".join(connection.dialect.identifier_preparer.quote(part) for part in parts if part)
 
 
 def _execute(connection: sa.Connection, statement: str, parameters: Mapping[str, object]) -> Result:

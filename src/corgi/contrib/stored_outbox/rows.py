@@ -10,6 +10,8 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
 - ``journal_offset``: with ``origin``, a producer's ``Position``. It is stored in a row with a negative ``id``, whose
   ``token`` is 1 from an operator's confirmation until the position moves.
+
+The lowest IDs belong to ``job.transaction`` (``client/flows/replay/checkpoint_rows``).
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ class Statements:
         self._wait_timeout_s: int | None = None  # the session's own, while it is changed
         self._is_own = self._same_name("producer", ":producer")
         self._sendable = (
-            f"FROM {table} o WHERE {self._is_own} AND held_slot IS NULL"
+            f"FROM {table} o WHERE o.id >= 0 AND {self._is_own} AND held_slot IS NULL"
             f" AND (after_id IS NULL OR after_id = {IDENTITY_ID}"
             f" OR (SELECT a.id FROM {table} a WHERE a.id = o.after_id) IS NULL)"
             f" AND (SELECT 1 FROM {table} h WHERE h.held_slot = o.slot AND h.id + 0 < o.id"  # "+ 0" avoids that index
@@ -90,7 +90,7 @@ class Statements:
         )
 
     def status(self) -> OutboxStatus:
-        own = f"FROM {self._table} WHERE {self._is_own}"
+        own = f"FROM {self._table} WHERE id >= 0 AND {self._is_own}"
         ((unsent, oldest_ms, refused),) = self._read(f"SELECT COUNT(*), MIN(created_ms), COUNT(error) {own}")
         errors = self._read(f"SELECT id, error {own} AND error IS NOT NULL ORDER BY id LIMIT {ERRORS_SHOWN}")
         age_s = max(time.time() - oldest_ms / 1000, 0) if unsent else 0

@@ -18,6 +18,7 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
 from corgi.client.flows.replay.arguments import encode_fields, sorted_arguments, stored_positions
+from corgi.client.flows.replay.callers import CALLERS, callers_header, callers_of
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.following import following
 from corgi.client.flows.replay.journal_updates import JournalUpdates
@@ -80,6 +81,7 @@ class Children:
         self._shell = updates.shell
         self._parent = Parent(job.topic, job.partition, token)
         self._first_token = first_token(job, token)
+        self._callers = [*callers_of(job, token), self._parent]
         self._name = name
         self._call = call
         held = (job.header(job_results.HELD_KEYS) or b"").split()
@@ -190,7 +192,8 @@ class Children:
     def _record(self, position: int, token: bytes) -> RecordFields:
         call, job = self._call, self._call.jobs[position]
         headers = with_current_trace(job_headers(following(job.headers, call.topic), call.priority, None)) or []
-        headers = [header for header in headers if header[0] != flows.FIRST_TOKEN]
+        headers = [header for header in headers if header[0] not in (flows.FIRST_TOKEN, CALLERS)]
+        headers.append(callers_header(self._callers, token))
         if (first := flows.child_token(self._first_token, self._name, 0, position)) != token:
             headers.append((flows.FIRST_TOKEN, flows.masked(first, token)))
         held = [(job_results.HELD_KEYS, b" ".join(self._held))] if self._held else []

@@ -59,10 +59,12 @@ async def step(
         if (stored := flow.journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
             return stored_value(type_.decode, stored, name)
         await flow.reach(operation, operation.first)
-        return await _Tries(flow, operation, type_, work, options).outcome()
+        return await Tries(flow, operation, type_, work, options).outcome()
 
 
-class _Tries:
+class Tries:
+    """The tries of one use of a step's name."""
+
     def __init__(
         self,
         flow: Flow,
@@ -143,18 +145,22 @@ class _Tries:
             raise
 
     async def _store_failure(self, error: Exception, policy: RetryPolicy | None) -> None:
-        is_final = policy is None or isinstance(error, self._options.final)
-        delay_s = None if is_final else cast("RetryPolicy", policy).decide(self._backoffs + 1, error)
-        text, generation = error_text(error)[: flows.TEXT_CHARACTERS_MAX], self._operation.generation
-        if delay_s is None:
-            entry = Entry(EntryKind.FAILED, self._name, encode_error(error), 0, text, generation)
-        else:
-            entry = Entry(EntryKind.FAILED, self._name, None, int(delay_s * 1000), text, generation, flows.BACKOFF)
-        self._own = replace(entry, time_ms=int(self._flow.updates.now_ms())), error
+        self._note_own(entry := self._failure_entry(error, policy), error)
         if self._journal.format:
             await self._flow.update(entry)
         else:  # Until level 11: only this attempt knows of the failure.
             self._flow.has_unstored_facts = True
+
+    def _failure_entry(self, error: Exception, policy: RetryPolicy | None) -> Entry:
+        is_final = policy is None or isinstance(error, self._options.final)
+        delay_s = None if is_final else cast("RetryPolicy", policy).decide(self._backoffs + 1, error)
+        text, generation = error_text(error)[: flows.TEXT_CHARACTERS_MAX], self._operation.generation
+        if delay_s is None:
+            return Entry(EntryKind.FAILED, self._name, encode_error(error), 0, text, generation)
+        return Entry(EntryKind.FAILED, self._name, None, int(delay_s * 1000), text, generation, flows.BACKOFF)
+
+    def _note_own(self, entry: Entry, error: Exception) -> None:
+        self._own = replace(entry, time_ms=int(self._flow.updates.now_ms())), error
 
     async def _raise(self, failed: Entry) -> NoReturn:
         await self._flow.receive(self._operation, self._journal.position(failed))

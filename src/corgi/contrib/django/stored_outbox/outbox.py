@@ -108,7 +108,7 @@ class StoredOutbox:
 
     def _statements(self) -> Statements:
         connection = connections[self._alias]
-        return Statements(partial(_execute, connection), connection.vendor, TABLE, self.producer)
+        return Statements(partial(execute, connection), connection.vendor, TABLE, self.producer)
 
     @contextmanager
     def _begin(self) -> Iterator[Statements]:
@@ -118,11 +118,11 @@ class StoredOutbox:
         try:
             connection.set_autocommit(True)
             if connection.vendor == "mysql":
-                _execute(connection, f"SET TRANSACTION {isolation}", {})
-            _execute(connection, f"BEGIN {isolation}" if connection.vendor == "postgresql" else "BEGIN", {})
+                execute(connection, f"SET TRANSACTION {isolation}", {})
+            execute(connection, f"BEGIN {isolation}" if connection.vendor == "postgresql" else "BEGIN", {})
             statements = self._statements()
             yield statements
-            _execute(connection, "COMMIT", {})
+            execute(connection, "COMMIT", {})
             statements.restore_session()
         except BaseException:
             with closing(connection):
@@ -146,7 +146,7 @@ def _ttl_s(status: Row) -> int:
     return max(ceil((int(expires_at) - status.created_ms) / 1000), 1) if expires_at else 0
 
 
-def _execute(connection: Any, statement: str, parameters: Mapping[str, object]) -> Result:
+def execute(connection: Any, statement: str, parameters: Mapping[str, object]) -> Result:
     values = [parameters[name] for name in re.findall(r":(\w+)", statement)]
     with connection.cursor() as cursor:
         cursor.execute(re.sub(r":\w+", "%s", statement.replace("%", "%%")), values)
