@@ -11,7 +11,7 @@ from typing import Any
 
 from corgi.gateway.api.routes import SUBJECTS
 from corgi.gateway.app import api_schema
-from tools.manual.markdown import anchor, definitions, names, table
+from tools.manual.markdown import Fields, anchor, definitions, names, table
 
 JSON = "application/json"
 PAGE = "Page_"  # the prefix of the schemas of a generic type, which is described once
@@ -39,12 +39,13 @@ def http(sdk_types: dict[str, str]) -> str:
     page = next(schema for name, schema in schemas.items() if name.startswith(PAGE))
     types = {name: schema for name, schema in schemas.items() if not name.startswith(PAGE)}
     types["Page"] = page | {"properties": page["properties"] | {"items": page["properties"]["items"] | {"items": {}}}}
+    described = Fields()
     for name, schema in sorted(types.items()):
         parts.append(f"### {name}")
         if name in sdk_types and _is_schema_of(schema, sdk_types[name]):
             parts.append(f"The SDK's [`{name}`](sdk.md#{anchor(name)}), with {names(schema['properties'])}.")
         else:
-            parts += [schema.get("description", ""), *_fields(schema)]
+            parts += [schema.get("description", ""), *_fields(name, schema, described)]
     return "\n\n".join(filter(None, parts))
 
 
@@ -54,11 +55,11 @@ def _is_schema_of(schema: dict[str, Any], path: str) -> bool:
     return bool(summary) and schema.get("description", "").startswith(summary)
 
 
-def _fields(schema: dict[str, Any]) -> Iterator[str]:
+def _fields(name: str, schema: dict[str, Any], described: Fields) -> Iterator[str]:
     """Describe the fields of a type. Those without a description are only listed, by type."""
     fields = schema["properties"]
     rows = [(f"`{field}`", _type(one), _description(one)) for field, one in fields.items() if _description(one)]
-    yield definitions(("Field", "Type", "Meaning"), rows)
+    yield described.describe(name, ("Field", "Type", "Meaning"), rows)
     others: dict[str, list[str]] = {}
     for field, one in fields.items():
         if not _description(one):

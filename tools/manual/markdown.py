@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterable, Sequence
 
 LIST_ITEMS_MAX = 6  # so few definitions are a list, which needs no column titles
+SHARED_FIELDS_MIN = 2
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]], *, drop_empty_columns: bool = False) -> str:
@@ -32,6 +33,25 @@ def _list_item(header: Sequence[str], row: Sequence[str]) -> str:
     ]
     term = f"{name} ({', '.join(properties)})" if properties else name
     return f"- {term}: {description}".replace(r"\|", "|") if description else f"- {term}"
+
+
+class Fields:
+    """The fields of a page's types. Those that an earlier type defines in the same words refer to it."""
+
+    def __init__(self) -> None:
+        self._earlier: dict[str, set[tuple[str, ...]]] = {}
+
+    def describe(self, title: str, header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+        """Return ``definitions`` for the type with this heading."""
+        own = [tuple(row) for row in rows]
+        source = max(self._earlier, key=lambda one: len(self._earlier[one].intersection(own)), default="")
+        shared = [row for row in own if row in self._earlier.get(source, ())]
+        if len(shared) < SHARED_FIELDS_MIN:
+            shared = []
+        own = [row for row in own if row not in shared]
+        self._earlier[title] = set(own)
+        reference = shared and f"As in [{source}](#{anchor(source)}): {names(row[0].strip('`') for row in shared)}."
+        return "\n\n".join(filter(None, [definitions(header, own), reference or ""]))
 
 
 def anchor(heading: str) -> str:
