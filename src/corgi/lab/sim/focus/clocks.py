@@ -1,4 +1,8 @@
-"""The focus on clocks: delays, schedules, windows and leases while clocks are wrong, often with a node down."""
+"""The focus on clocks: delays, schedules, windows and leases while clocks are wrong, often with a node down.
+
+The ``timers`` and ``polls`` workloads for 12 virtual seconds under clock faults. In most seeds a node with a right
+clock is down for 9 s.
+"""
 
 from __future__ import annotations
 

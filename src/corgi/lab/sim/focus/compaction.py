@@ -1,4 +1,10 @@
-"""The focus on compaction: plain and transactional writes to a few keys of one partition, trims, and readers."""
+"""The focus on compaction: plain and transactional writes to a few keys of one partition, trims, and readers.
+
+After every compaction command and trim, the committed table equals a naive model's (``lost-key``,
+``deleted-key-back``), and a Kafka client would skip exactly the aborted records (``aborted-range``). Readers build the
+same table, and are not refused before their first message (``earliest-refused``). No waste remains at the end
+(``not-compacted``).
+"""
 
 from __future__ import annotations
 

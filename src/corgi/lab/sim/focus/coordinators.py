@@ -1,4 +1,7 @@
-"""The focus on coordinators: many consumer groups get their first member while their coordinators are deposed."""
+"""The focus on coordinators: many consumer groups get their first member while their coordinators are deposed.
+
+No transfer changes an owner after a later coordinator has read the owners (``late-claim``).
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,11 @@ Other workloads write so often that a leader would lose little by forgetting the
 
 A new leader counts from when it applied its predecessor's last value (ADR 12). If it did so only during its takeover,
 the idle time before that is lost. That interval is excused, up to the time between two ticks.
+
+One lease or deduplication window of 30 s in an idle cluster. Leaders hand over or are deposed every 3 s, or all nodes
+restart just before the end.
+
+It ends on time (``duration-early``, ``duration-late``).
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Producers publish messages of several kinds to a topic with queues and to a plai
 with delays. Consumer groups with different filters read both, with workers that are killed at random. One group is
 reset at random, one changes its filter, and one has no worker. A mirror copies the topic with queues to a standby,
 which is promoted at the end.
+
+A group gets only its matches (``filter-leak``), all of them (``filter-loss``), and in key order (``filter-order``). One
+without a worker counts exactly those (``filter-count``).
 """
 
 from __future__ import annotations

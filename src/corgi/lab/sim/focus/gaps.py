@@ -3,6 +3,9 @@
 Three topics lose messages: by ``cleanup=settled``, by compaction and by trims. In each round, a client stores some
 messages and opens a transaction after them. It has the newest ones deleted, reads the partition with every kind of
 reader, and only then ends the transaction.
+
+Every reader ends while the transaction is open. It has each remaining message (``gap-skipped``), and none that is not
+committed (``gap-uncommitted``).
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The check does not use the figures that the nodes report. It adds up the acknowledged messages of each leader, and the
 live values on each disk.
+
+Three nodes grow to six, and get more Paxos groups, while topics with skewed traffic and retention are written.
+``tests/sim/test_thirty_nodes.py`` repeats it with 30 nodes.
+
+Once nothing moves, no node has over 1.5 times the mean in the traffic that it leads, or in live bytes (``unbalanced``).
 """
 
 from __future__ import annotations

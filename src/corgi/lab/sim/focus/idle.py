@@ -2,6 +2,11 @@
 
 A client starts a few timers and leaves. The checks then read the replicas' state directly, because a request would wake
 the cluster, and could advance log time.
+
+A client starts one or two timers of up to 90 s and leaves: retention, tombstones, the compaction lag, a queue's age
+limit, a delay, a schedule or a transaction timeout.
+
+Each takes effect on every replica without any request (``idle-timer``).
 """
 
 from __future__ import annotations

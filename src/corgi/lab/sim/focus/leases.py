@@ -1,4 +1,10 @@
-"""The focus on leases: frameworks that reserve messages, and pollers with timed leases, in one consumer group."""
+"""The focus on leases: frameworks that reserve messages, and pollers with timed leases, in one consumer group.
+
+They are killed and stopped, and one job kills its worker.
+
+A job has no more attempts than the consumers have started, received, or lost the reply for (``lease-charged``). It does
+not start during a timed lease (``lease-broken``), nor in a process that has acknowledged it (``lease-repeated``).
+"""
 
 from __future__ import annotations
 

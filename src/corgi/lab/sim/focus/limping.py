@@ -1,4 +1,11 @@
-"""The focus on a half-broken node: the fault lasts, and the cluster routes around it within two seconds."""
+"""The focus on a half-broken node: the fault lasts, and the cluster routes around it within two seconds.
+
+Plain, deduplicated and transactional writes, jobs, and writes that may be spooled, while one node has a ``limp`` fault
+for nine seconds, or all have the same one. It has no other faults.
+
+Each write takes at most 2 s (``limping-gap``). The node loses its leadership (``limping-leads``), and only it is
+reported (``limping-unnamed``). Then leaders stay, and with equal faults they never change (``limping-takeover``).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The focus on values that are damaged on a majority, while the remaining node has voted for lookalikes that lost."""
+"""The focus on values that are damaged on a majority, while the remaining node has voted for lookalikes that lost.
+
+A leader is cut off while it proposes. The others choose values of the same length in those slots, and all their copies
+are then damaged. Only values that a snapshot covers are damaged, because others would stop the Paxos group.
+
+A node serves the chosen value or an error (``invented-value``). A reader skips no offset without ``record-lost``
+(``silent-loss``), and only damaged values are reported as lost (``false-loss``).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The focus on mirroring: two real mirrors, which are restarted at random, copy a model source until its promotion."""
+"""The focus on mirroring: two real mirrors, which are restarted at random, copy a model source until its promotion.
+
+The source has gaps, transactions and trims. Another client tries to publish to the copy.
+
+The messages, offsets, log starts and cursors equal the source's (``mirror-differs``).
+"""
 
 from __future__ import annotations
 

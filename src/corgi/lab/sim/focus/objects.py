@@ -1,4 +1,9 @@
-"""The focus on object storage: the topics of the general workloads move to a store that is slow, full or failing."""
+"""The focus on object storage: the topics of the general workloads move to a store that is slow, full or failing.
+
+The store may also be empty, and a failed request may take effect later.
+
+Every object that an index refers to exists (``object-missing``), and in the end no other does (``object-orphaned``).
+"""
 
 from __future__ import annotations
 

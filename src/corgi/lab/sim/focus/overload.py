@@ -1,4 +1,11 @@
-"""The focus on overload: publishers offer more than the links or the disks can take, for the whole run."""
+"""The focus on overload: publishers offer more than the links or the disks can take, for the whole run.
+
+24 publishers fill all links or all disks for the whole run. In some runs, a follower restarts meanwhile. It has no
+other faults.
+
+Links carry at most 1.2 times the stored bytes (``overload-copies``). A small write takes at most 2 s
+(``overload-latency``), and no node takes over from a leader (``overload-takeover``).
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ Producers give each order to two queues at once: in atomic blocks, or step by st
 abandon it. Others publish to the same keys without a transaction. Exactly-once workers, which are killed at random,
 turn each order into a receipt in a third queue. Cleanup may delete settled messages, and a mirror copies everything to
 a standby, which is promoted at the end.
+
+A job runs only after its commit was requested (``uncommitted-job``), in both queues or neither (``torn-jobs``), with
+one receipt (``receipt-count``). Old and new consumer groups count only committed jobs, also in the standby
+(``miscounted-jobs``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The focus on queues whose leader changes often."""
+"""The focus on queues whose leader changes often.
+
+The queue workload for seven virtual seconds, while leaders are deposed, stopped and killed. Replies to retries are
+lost. A seed takes a few seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The focus on barriers: every node reads and writes, while leaders are replaced without noticing it."""
+"""The focus on barriers: every node reads and writes, while leaders are replaced without noticing it.
+
+A leader is replaced while it hears only one voter's answers, perhaps late, and that voter may lose its disk.
+The second focus has five nodes, and changes replica sets.
+
+A barrier passes only once its node has applied every slot that any node had applied before (``stale-read``), and after
+its node's earlier write (``read-before-write``).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""The focus on `corgi cluster recover`: what the manual promises of a cluster that was rebuilt from surviving disks."""
+"""The focus on `corgi cluster recover`: what the manual promises of a cluster that was rebuilt from surviving disks.
+
+The product's ``corgi cluster recover`` rebuilds a node from copies of one or two disks, in a temporary folder. A second
+cluster starts from it and grows, while its nodes restart. The old one continues to issue receipts.
+
+Acknowledged messages keep their offsets, unless the report says that their Paxos group is incomplete or a survivor's
+disk had been replaced (``recovery-lost``). The reported end divides old messages from new ones, and none is repeated
+(``recovery-invented``). Old receipts are refused, those of release 0.4.0 settle no new job, and every job is delivered
+(``stale-receipt``).
+"""
 
 from __future__ import annotations
 

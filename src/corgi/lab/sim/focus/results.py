@@ -3,6 +3,10 @@
 Callers submit plain, delayed, expiring and duplicate jobs, requests and batches. Another process resumes each job by
 its ID, sooner or later. Workers are killed at random, and an operator cancels jobs and purges the topic. At the end,
 the operator asks for the outcome of every stored job once more, and reads its trace.
+
+All callers of a job get one outcome (``outcome-differs``), which agrees with its trace, its stored result and a
+confirmed cancellation (``outcome-wrong``). A stored batch has one callback (``callback-count``), after its jobs have
+ended (``callback-early``), which names those that failed (``callback-wrong``).
 """
 
 from __future__ import annotations

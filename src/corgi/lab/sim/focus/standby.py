@@ -4,6 +4,10 @@ The handler of each job publishes a follow-up job, sometimes with a delay, whose
 operator keeps backoffs, leases, pauses and schedules in a fourth topic. In the middle of this work, and of the faults,
 the primary either hands over as planned, or is lost and later returns. One topic may have stalled before that,
 and the mirrors may have missed jobs that the primary has deleted.
+
+No job that reached the standby loses its follow-up (``standby-lost``). After a planned promotion, both have the same
+settlements, backoffs, leases, pauses, timers and schedules (``standby-differs``), and no acknowledged job runs again
+(``handover-repeats``). The former primary no longer changes (``handover-open``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""The focus on starved nodes: without enough CPU time or disk bandwidth, a cluster slows down and does nothing else."""
+"""The focus on starved nodes: without enough CPU time or disk bandwidth, a cluster slows down and does nothing else.
+
+Jobs, while the nodes run in slices for 15 virtual seconds, on slow disks. Their messages may finally fall seven seconds
+behind.
+
+Takeovers cease (``starved-takeovers``), no clock is blamed (``starved-clock``), and no job runs twice
+(``starved-repeat``).
+"""
 
 from __future__ import annotations
 

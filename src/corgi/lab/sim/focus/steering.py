@@ -2,6 +2,10 @@
 
 Each job waits once. Most wait for an hour, so only the operator can end the wait. A job with a key has a successor,
 which must wait too. Every job is published with a deduplication ID, and again at the end.
+
+Neither a job nor the next of its key starts during the wait (``wait-early``), and both run soon after it
+(``wait-late``). Only a retry costs an attempt (``wait-attempts``). A cancelled job never starts (``job-cancelled``). A
+duplicate is refused (``dedup-twice``), with the first receipt (``dedup-receipt``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,13 @@
 """The focus on an object store that is not what it seems: empty, stale, hung, forbidden, or taken by a clone.
 
 Meanwhile nodes join, Paxos groups are added, replicas move, and the objects may move to another store.
+
+The store is empty or stale on some nodes, or hangs or forbids one object, while a node joins, Paxos groups are added
+and replicas move. Then a clone takes the store until the operator takes it back, or the objects move to another store.
+
+The checks of ``objects``. No reader hears of a loss (``object-called-lost``) or gets a gap (``object-misread``).
+Nothing is committed or deleted while the clone owns the store (``object-of-another``), and a new process deletes only
+its own uploads (``object-hold``).
 """
 
 from __future__ import annotations

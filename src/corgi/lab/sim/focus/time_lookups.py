@@ -1,4 +1,10 @@
-"""The focus on lookups by time, in a compacted and trimmed partition with transactions and unordered timestamps."""
+"""The focus on lookups by time, in a compacted and trimmed partition with transactions and unordered timestamps.
+
+The workload of the focus ``compaction``, with unordered and future timestamps, and lookups by time and of the highest
+timestamp on any node.
+
+Each answer agrees with a scan of the model (``time-lookup``).
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ Each account is set up once, with a role and a token, and then ends in one way. 
 that is applied late cannot blur the expected decision. The probes log in and are authorized by a real guard.
 
 A change is promised to the nodes that were connected when it was acknowledged, and to all nodes once they have healed.
+
+Once a change is acknowledged, the connected nodes decide by it and have closed the affected connections; after healing,
+all nodes (``access-not-granted``, ``access-not-revoked``).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The focus on new voters: the replica count changes back and forth, while announcements to learners are delayed."""
+"""The focus on new voters: the replica count changes back and forth, while announcements to learners are delayed.
+
+Every member of a chosen replica set has a copy, unless it has lost its disk (``voter-without-copy``).
+"""
 
 from __future__ import annotations
 
