@@ -27,6 +27,7 @@ from corgi.client.admin.worker_lists import WorkerDescription
 from corgi.client.app.app import App
 from corgi.client.app.context import BlockingContext, Context
 from corgi.client.app.function import AsyncFunction, BlockingFunction, Function, PlainFunction
+from corgi.client.app.saga import BlockingSaga, Saga
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
 from corgi.client.blocking.corgi import connect as connect_sync
@@ -42,7 +43,7 @@ from corgi.client.consume.receiver import Receiver
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY
 from corgi.client.consume.subscription import Subscription
 from corgi.client.corgi import Corgi, connect
-from corgi.client.flows.journal import JobChild, JobStep
+from corgi.client.flows.listing import JobChild, JobStep
 from corgi.client.flows.replay.errors import FinalError, WaitTimeoutError
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, Receipt, TopicDescription
 from corgi.client.pages import Page
@@ -73,6 +74,7 @@ __all__ = [
     "BatchResult",
     "BlockingContext",
     "BlockingFunction",
+    "BlockingSaga",
     "Cancellation",
     "Check",
     "ClientCredentials",
@@ -140,6 +142,7 @@ __all__ = [
     "ReceiverOptions",
     "Resolution",
     "RunStatistics",
+    "Saga",
     "Schedule",
     "Settlement",
     "StopCheck",

@@ -22,7 +22,8 @@ STEPS_MAX = 10_000  # of one flow; each child counts as one
 ENTRIES_MAX = 10 * STEPS_MAX  # also those that failed and repeated attempts have written
 FLOW_BYTES_MAX = 64 * MIB  # of the values in one journal
 VALUE_BYTES_MAX = RESULT_BYTES_MAX
-SENT_MAX = 1_000  # values that are sent to one flow
+SENT_MAX = 1_000  # values that are sent to one flow, and the latest IDs of values that it remembers
+WAIT_MS_MAX = 1827 * 86_400_000  # five years, for a sleep or a timeout
 NAME_CHARACTERS_MAX = 200
 TEXT_CHARACTERS_MAX = 1_000
 FIRST_TOKEN = "corgi-first-token"  # the header of a child that replaces a failed one: that one's token, ``masked``
@@ -46,18 +47,36 @@ class EntryKind(IntEnum):
     SLEEP = 3  # name, state; number: its duration in ms
     WAIT = 4  # name, generation; number: its timeout in ms, or -1; a call has one while retried children run
     # A second WAIT of one generation has the time that is left, and only lets the leader accept values again.
+    # The WAIT for the next value of a mailbox has the mailbox's name as its text.
     ELAPSED = 5  # name, generation: the sleep or the timeout is over
     CALL = 6  # name, generation; text: the children's topic; number: their count; value: their places
     # The first CALL has its places in the order of the sorted arguments, and describes those in ``state``
     # and ``supplement``.
     SUBMITTED = 7  # name, generation; value: the children's offsets, by position
-    SENT = 8  # name, value, state
+    SENT = 8  # name, value, state; text: its ID, by which the leader recognises a repetition
     OUTCOME = 9  # name: the child's token; state, text, value; number: its offset
     FAILED = 10  # name, generation, text, state; value: the exception of a step; number: its backoff in ms
     PASSED = 11  # name, generation, state: the function has gone past this failure, so nothing repeats the try
     CANCELLED = 12  # name, state; generation: the number of earlier uses of the name; number: a ``Cancellation``
     SET_ASIDE = 13  # name, text; generation: the number of earlier values; value: the ``digest_of`` one that is unfit
     PENDING = 14  # name, generation; number: the run. A retry repeats this call or wait if it has failed by then.
+    MAILBOX = 15  # name; generation: the number of earlier openings; number: for how many ms it accepts values, or -1
+    SAGA = 16  # as in ``saga_entry``, like the next four: a block with undos begins
+    SAGA_END = 17  # it has completed, unless a CANCEL or an UNDOING precedes this
+    CANCEL = 18  # from the leader: the job was cancelled inside the block
+    UNDOING = 19  # text: the error that has ended the block
+    UNDONE = 20
+    ACTION = 21  # name; number: its saga. The step or the call may have had an effect.
+    BEGINNING = 22  # value, text: the argument and its type; number: the entries of the earlier life. Always the first.
+    PATCH = 23  # name; number: 1 if the flow takes the new path
+
+
+class SagaState(IntEnum):
+    """That of a flow's latest saga."""
+
+    CLOSED = 0
+    OPEN = 1
+    UNDOING = 2
 
 
 class Cancellation(IntEnum):
@@ -68,7 +87,7 @@ class Cancellation(IntEnum):
     VOID = 2  # the attempt has failed before that, so a retry runs it
 
 
-ARRIVALS = frozenset((EntryKind.SENT, EntryKind.OUTCOME))  # these come from outside, and a job can wait for them
+ARRIVALS = frozenset((EntryKind.SENT, EntryKind.OUTCOME, EntryKind.CANCEL))  # these come from outside
 DECISIONS = frozenset([kind for kind in EntryKind if kind >= EntryKind.FAILED])  # from level FLOW_DECISIONS on
 DIGEST_BYTES = 8
 
@@ -109,6 +128,16 @@ def derived_token(*parts: object) -> bytes:
     return blake2b(msgspec.msgpack.encode(parts), digest_size=TOKEN_CHARACTERS // 2).hexdigest().encode()
 
 
+def token_of_life(token: bytes, life: int) -> bytes:
+    """Return what stands for a flow in its children's tokens and its idempotency keys. Each life has its own."""
+    return derived_token(token, life) if life else token
+
+
+def saga_entry(kind: EntryKind, number: int, text: str = "") -> Entry:
+    """Return an entry about a flow's saga with this number, counted from 1."""
+    return Entry(kind, f"saga {number} {kind.name.lower()}", None, number, text[:TEXT_CHARACTERS_MAX])
+
+
 def child_token(parent: bytes, name: str, generation: int, position: int) -> bytes:
     return derived_token(parent, name, generation, position)
 
@@ -129,6 +158,10 @@ def digest_of_name(name: str) -> bytes:
 def digest_of(sent: Entry) -> bytes:
     """Return the digest of a sent value's name, followed by that of the value."""
     return digest_of_name(sent.name) + blake2b((sent.value or b"") + sent.supplement, digest_size=DIGEST_BYTES).digest()
+
+
+def digest_of_id(sent: Entry) -> bytes:
+    return blake2b(msgspec.msgpack.encode((sent.name, sent.text)), digest_size=DIGEST_BYTES).digest()
 
 
 def encode_places(places: Iterable[tuple[int, int]]) -> bytes:

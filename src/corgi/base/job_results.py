@@ -41,11 +41,11 @@ COPIES_MAX = 10_000  # of one job, whose offsets are recorded
 RECENT_COPIES = 200  # these stay recorded after their messages are deleted
 
 State = Literal[
-    "delayed", "ready", "running", "retrying", "waiting",
+    "delayed", "ready", "running", "retrying", "waiting", "undoing",
     "succeeded", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted",
     "result_expired", "unknown",
 ]  # fmt: skip
-UNFINISHED = frozenset(("unknown", "delayed", "ready", "running", "retrying", "waiting"))
+UNFINISHED = frozenset(("unknown", "delayed", "ready", "running", "retrying", "waiting", "undoing"))
 
 
 class Ending(NamedTuple):

@@ -22,7 +22,7 @@ from corgi.cli.output import OutputOption, print_json, print_table, print_value,
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
-    from corgi.client.flows.journal import JobStep
+    from corgi.client.flows.listing import JobStep
     from corgi.client.results.job import SubmittedJob
     from corgi.client.results.snapshots import JobSnapshot
 

@@ -191,13 +191,13 @@ def _kind(wait: Wait) -> Kind:
 
 def _patience_s(survey: Survey, staying: list[Flow]) -> float:
     """Return for how long nothing must have happened, because some work may be going on that cannot be seen."""
-    if any(shape_of(flow._branches) is Shape.BUSY for flow in staying):
+    if any(shape_of(flow.branches) is Shape.BUSY for flow in staying):
         return UNKNOWN_WORK_S
     return BATCH_WAKE_S if survey.has_batches else 0.0
 
 
 def _timeouts(flow: Flow) -> list[asyncio.Timeout]:
-    return [timeout for branch in list(flow._branches.live) for timeout in timeouts_of(branch)]
+    return [timeout for branch in list(flow.branches.live) for timeout in timeouts_of(branch)]
 
 
 def _note_jump(flow: Flow, by_ms: int) -> None:

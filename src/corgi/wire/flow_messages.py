@@ -16,7 +16,7 @@ FLOWS_MAX = 500  # in one request
 ENTRIES_PER_REQUEST = 2_000
 CHILDREN_PER_REQUEST = 500
 WAIT_MS_MAX = 30_000
-_WRITTEN_BY_WORKERS = frozenset(EntryKind) - {EntryKind.SENT}
+_WRITTEN_BY_WORKERS = frozenset(EntryKind) - {EntryKind.SENT, EntryKind.CANCEL, EntryKind.BEGINNING}
 
 
 def _check_token(token: bytes) -> None:
@@ -33,6 +33,7 @@ class FlowUpdate(WireMessage, frozen=True, array_like=True, gc=False):
         awaits: End the job's postponement after this many further entries, unless the reply has entries of others.
         attempt: Its number.
         format: The newest ``flows.FORMAT`` that it understands. A newer journal is refused as "job-over".
+        life: How often its function has continued as new, or -1 before it has read that. Another is refused likewise.
     """
 
     token: bytes
@@ -43,6 +44,7 @@ class FlowUpdate(WireMessage, frozen=True, array_like=True, gc=False):
     awaits: int = 0
     attempt: int = 1
     format: int = 0
+    life: int = -1
 
 
 class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
@@ -55,6 +57,8 @@ class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
         forgiven: The number of attempts in this run that have failed before the last step was stored.
         format: The newest ``flows.FORMAT`` that the leader stores.
         is_handled: The job is a child, and its caller has gone past its failure.
+        life: How often it has continued as new.
+        saga: The number of its latest saga, which is in the ``flows.SagaState`` ``saga_state``.
     """
 
     error: int = 0
@@ -67,6 +71,9 @@ class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
     forgiven: int = 0
     format: int = 0
     is_handled: bool = False
+    life: int = 0
+    saga: int = 0
+    saga_state: int = 0
 
 
 class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
@@ -87,7 +94,9 @@ class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
             check_range("known", flow.known, 0, I64)
             check_range("attempt", flow.attempt, 1, I64)
             check_range("awaits", flow.awaits, 0, STEPS_MAX)
-            if any(entry.kind not in _WRITTEN_BY_WORKERS for entry in flow.entries):
+            begins = bool(flow.entries) and flow.entries[0].kind == EntryKind.BEGINNING  # then its unread values follow
+            allowed = (EntryKind.SENT,) if begins else _WRITTEN_BY_WORKERS
+            if any(entry.kind not in allowed for entry in flow.entries[begins:]):
                 raise CorgiError("invalid-argument", "a worker cannot write this kind of entry")
 
 
@@ -107,7 +116,8 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
     Attributes:
         mark: The ``mark`` of a reply that preceded the parent's last UpdateFlows, or 0.
         stores: If False, this only reports which of the jobs are known.
-        handles: The parent goes past the failures of these jobs, so they must not run again. It needs no ``mark``.
+        handles: The parent goes past the failures of these jobs, or undoes them, so they are cancelled and must not
+            run again. It needs no ``mark``.
     """
 
     TYPE: ClassVar[int] = 373
@@ -140,7 +150,7 @@ class SubmitChildrenReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
-    """Appends a SENT entry to the journal of an unfinished or dead job, unless the name has a value or is over."""
+    """Appends a SENT entry to the journal of an unfinished or dead job, unless it is repeated or its wait is over."""
 
     TYPE: ClassVar[int] = 374
     topic: TopicId
@@ -155,7 +165,7 @@ class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class SendValueReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``counts`` is False if another value was sent under this name first, or if the wait or the job has ended."""
+    """``counts`` is False if the wait has another value, or if it, the mailbox or the job has ended."""
 
     TYPE: ClassVar[int] = 502
     error: int

@@ -250,7 +250,7 @@ async def test_value_reaches_its_wait_whenever_it_is_sent(virtual_cluster, when)
     async def send():
         assert await approve.job(job.id).send("approval", Order("ada"))
         assert await job.send("approval", {"customer": "ada", "pieces": 1})
-        assert not await job.send("approval", Order("bob"))
+        assert await job.send("approval", Order("bob")) is (when != "waiting")  # the name may be that of a mailbox
 
     job = await approve.submit(delay="5s" if when == "delayed" else None)
     if when in ("delayed", "ready"):
@@ -391,7 +391,7 @@ MISTAKES = {
     "the type of the step 'a' is unknown": lambda job, _: job.step("a", lambda: 1),
     "must be of type str, not int": lambda job, _: job.step("a", same, 1, returns=str),
     "printable characters": lambda job, _: job.sleep("", "1s"),
-    "at most 30 days": lambda job, _: job.sleep("a", "31d"),
+    "at most five years": lambda job, _: job.sleep("a", "1900d"),
     "the limit is 524288": lambda job, _: job.step("a", big, 600_000),
     "'20' exceeds the limit of 20 steps": many,
     "'a' exceeds the limit of 20 steps": lambda job, flow: job.call_all("a", flow, ["x"] * 21),

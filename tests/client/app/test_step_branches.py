@@ -56,14 +56,14 @@ async def test_final_error_is_final_in_nested_task_groups(virtual_cluster, cause
                 if cause == "child":
                     inner.create_task(job.call("child", child))
                 else:
-                    inner.create_task(job.step("step", fail) if cause == "step" else job.sleep("nap", "31d"))
+                    inner.create_task(job.step("step", fail) if cause == "step" else job.sleep("nap", "1900d"))
 
         async with asyncio.TaskGroup() as outer:
             outer.create_task(branch())
 
     job = await flow.submit()
     assert (await app.run(until_idle=True)).retried == 0
-    assert ("30 days" if cause == "mistake" else "no stock") in (await failure_of(job)).error
+    assert ("five years" if cause == "mistake" else "no stock") in (await failure_of(job)).error
 
 
 @pytest.mark.parametrize("style", ["gather", "task group"])

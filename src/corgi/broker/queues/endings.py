@@ -8,6 +8,8 @@
 4. The end notices are written.
 5. One command settles the jobs and stores their endings in the results topic, unless the group was reset meanwhile.
 
+A cancelled job with an open saga ends only after it has undone that (``flows/sagas``).
+
 Retention cannot wait for a worker, so it skips to the settlement (``end_deleted``), as a reset does.
 
 Invariant: a job that is not reported as held never starts afterwards.
@@ -16,17 +18,17 @@ Invariant: a job that is not reported as held never starts afterwards.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from enum import Flag, auto
 from itertools import chain, islice, starmap
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, CONSUMER_FENCED, CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
 from corgi.base.offset_ranges import Range, Ranges, contains, difference, ranges_of
 from corgi.base.settlements import Cause, settled_kind
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.settlements import settlement_batch, submit_settlement
@@ -106,8 +108,15 @@ class Ended(NamedTuple):
     more: bool
 
 
+class Sparing(Protocol):
+    def __call__(self, part: Partition, offsets: set[Offset], by: str, /) -> AbstractAsyncContextManager[set[Offset]]:
+        """Yield the cancelled jobs that have to undo a saga first. The others cannot begin one inside the block."""
+
+
 class Endings:
     """See the module."""
+
+    sparing: Sparing
 
     def __init__(
         self, host: ServiceHost, led: LedPartitions, revocations: Revocations, notices: EndNotices, letters: DeadLetters
@@ -124,6 +133,18 @@ class Endings:
 
         Raises CorgiError, after which some of the jobs may have ended.
         """
+        has_flows = consumers.name == consumers.part.log.settings.results_group
+        if order.cause != Cause.CANCELLATION or not has_flows or isinstance(jobs, range):
+            return await self._end(consumers, jobs, order)
+        consumers.require_reports()
+        with self._withholding(consumers, jobs, order):
+            async with self.sparing(consumers.part, set(self._open_among(consumers, jobs)), order.by) as spared:
+                ended = await self._end(consumers, jobs - spared, order._replace(is_withheld=True))
+        if not spared:
+            return ended
+        return ended._replace(waiting=ended.waiting + len(spared), stage=ended.stage._replace(started=True))
+
+    async def _end(self, consumers: GroupConsumers, jobs: range | set[Offset], order: Order) -> Ended:
         part = consumers.part
         consumers.require_reports()
         resets = self._led.settled(part, consumers.name).resets

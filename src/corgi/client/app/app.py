@@ -104,6 +104,7 @@ class App:
         schedule: str | None = None,
         zone: str = "UTC",
         partitions: int = 1,
+        continues: bool = False,
         **limits: Unpack[QueueLimits],
     ) -> Decorator:
         """Return a decorator that makes a coroutine function or a plain function a `Function` of this app.
@@ -119,6 +120,7 @@ class App:
             schedule: A cron expression. The function must have no argument, or a default for it.
             zone: The IANA time zone of the schedule.
             partitions: The number of partitions of its topic, which cannot be changed later.
+            continues: Allows `Context.continue_as_new`. Each attempt then first reads its argument from its steps.
             **limits: `rate`, `concurrency`, `key_rate` and `key_concurrency`, for all workers together.
 
         Raises:
@@ -141,7 +143,8 @@ class App:
             cron = None if schedule is None else _cron_of(schedule, zone, signature, topic)
             in_thread = not any(map(inspect.iscoroutinefunction, (call, inspect.unwrap(call))))
             kind = PlainFunction if in_thread else AsyncFunction
-            execution = Execution(call, in_thread, replace(policy, restarts=bool(signature.context_name)), timeout_s)
+            own_policy = replace(policy, restarts=bool(signature.context_name))
+            execution = Execution(call, in_thread, own_policy, timeout_s, continues)
             options = (policy.attempts, policy.backoff_s, policy.backoff_max_s, timeout_s)
             queue = FunctionQueue(topic, partitions, limits, cron, options, signature.type.hash)
             self._functions[own_name] = kind(self, signature, queue, execution)

@@ -4,92 +4,58 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import inspect
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from functools import partial
-from typing import (
-    Annotated,
-    Any,
-    Generic,
-    Literal,
-    TypedDict,
-    TypeVar,
-    TypeVarTuple,
-    Unpack,
-    cast,
-    overload,
-)
+from typing import Annotated, Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
 from uuid import uuid4
 
 from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.client.app.step_types import INFERRED, type_of_step, value_type
-from corgi.client.arguments import Duration, Headers, seconds
+from corgi.client.app.mailbox import Values
+from corgi.client.app.operations import AnyCallee, Callee, Operations, StepArguments, child_of
+from corgi.client.app.saga import BlockingSaga, Saga
+from corgi.client.app.step_types import value_type
+from corgi.client.arguments import Duration, Headers, Time
 from corgi.client.consume.delivered import Delivered
-from corgi.client.flows.replay import calls, checkpoints, naming, races, tries, waits
+from corgi.client.flows.replay import checkpoints, lives, naming, patches, races, waits
 from corgi.client.flows.replay.children import Call, first_token
+from corgi.client.flows.replay.durations import duration_ms, left_ms, timeout_ms
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.journal_updates import token_of_flow
-from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
 from corgi.client.flows.replay.steps import Steps
 from corgi.client.flows.replay.threads import Caller
-from corgi.client.flows.replay.tries import NO_OPTIONS, Errors, StepOptions
+from corgi.client.flows.requests import step_name
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
 from corgi.client.results.job import JobFailed
-from corgi.client.value_types import ValueType
-from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 A = TypeVarTuple("A")
 V = TypeVar("V")
 R = TypeVar("R")
 Items = Iterable[V | tuple[Key, V] | Message[V]]
-_NO_HOOKS = Hooks()
-
-
-class StepArguments(TypedDict, total=False):
-    """The keyword arguments of `Context.step`."""
-
-    returns: Any
-    attempts: int
-    backoff: Duration
-    backoff_max: Duration
-    timeout: Duration | None
-    final: Errors
-
-
-class Callee(ABC, Generic[*A, R]):
-    """A `Function`, as a step calls it."""
-
-    @abstractmethod
-    def _call_of(self, *argument: *A, key: Key, headers: Headers | None, priority: int | None) -> Call: ...
-
-    @abstractmethod
-    def _calls_of(self, items: Iterable[Any], priority: int | None) -> Call: ...
-
-    @abstractmethod
-    async def _run_here(self, job: Message[bytes]) -> R: ...
 
 
 class Context:
     """The running job. A function receives it if its last parameter has this type.
 
-    `step`, `call`, `call_all`, `race`, `sleep` and `wait_for` each take a name that is unique within the job. A later
-    attempt runs the function from the top, and they then return what is stored under that name. While a job waits, its
-    function is cancelled.
+    Each step, call and wait takes a name that is unique within the job. A later attempt runs the function from the top,
+    and they then return what is stored under that name. While a job waits, its function is cancelled.
 
-    In a direct call they store nothing: `call` runs the other function here, and `sleep` returns at once.
+    In a direct call they store nothing: `call` runs the other function here, sleeps end at once, and mailboxes are
+    empty.
 
     Attributes:
         message: The stored message, with its key and headers and the calls `postpone` and `extend`. It is None if the
             function was called directly.
     """
 
-    __slots__ = ("_attempt", "message")
+    __slots__ = ("_attempt", "_continuing", "message")
 
-    def __init__(self, message: Delivered[bytes] | None = None, attempt: Steps | None = None) -> None:
+    def __init__(
+        self, message: Delivered[bytes] | None = None, attempt: Steps | None = None, continuing: AnyCallee | None = None
+    ) -> None:
+        self._continuing = continuing
         self.message = message
         self._attempt = attempt
 
@@ -134,12 +100,13 @@ class Context:
     def idempotency_key(self, name: str) -> str:
         """Return 24 characters that are the same in every attempt of this job's step, for the service that it calls.
 
-        A child keeps them when the retry of a caller's dead letter submits it again.
+        A child keeps them when the retry of a caller's dead letter submits it again. `continue_as_new` changes them.
         """
         if self.message is None:
             return flows.derived_token(uuid4().bytes).decode()
         token = first_token(self.message, token_of_flow(self.message))
-        return flows.derived_token(token, name).decode()
+        life = 0 if self._attempt is None else self._attempt.life
+        return flows.derived_token(flows.token_of_life(token, life), name).decode()
 
     @overload
     async def step(
@@ -166,8 +133,7 @@ class Context:
             CorgiError: `invalid-step`, `invalid-argument`, `too-many-steps`, `record-too-large` or `codec`, which are
                 final unless caught.
         """
-        in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
-        return await self._step(name, work, arguments, options, in_thread)
+        return await self._operations.step(name, work, arguments, options)
 
     @overload
     async def transaction(
@@ -199,8 +165,7 @@ class Context:
 
         `database` is the engine of a stored outbox, a `sessionmaker` of that, or a Django alias.
         """
-        in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
-        return await self._transaction(name, database, work, arguments, options, in_thread)
+        return await self._operations.transaction(name, database, work, arguments, options, self.idempotency_key(name))
 
     async def call(
         self,
@@ -217,9 +182,8 @@ class Context:
             JobFailed: The child has ended without a result. That is final unless it is caught.
             CorgiError: As for `step`, or as for `Function.submit`.
         """
-        with as_final:
-            call = function._call_of(*argument, key=key, headers=headers, priority=priority)
-        [result] = await self._call(name, function, call, raises=True)
+        call = child_of(function, argument, key, headers, priority)
+        [result] = await self._operations.call(name, function, call, raises=True)
         return cast("R", result)
 
     @overload
@@ -256,7 +220,8 @@ class Context:
             priority: The priority of every child.
             return_failures: Return a `JobFailed` in place of each missing result, instead of raising the first.
         """
-        return await self._call(name, function, _list_of(function, items, priority), raises=not return_failures)
+        call = _list_of(function, items, priority)
+        return await self._operations.call(name, function, call, raises=not return_failures)
 
     async def race(self, name: str, /, **branches: Awaitable[R]) -> tuple[str, R]:
         """Run branches until one ends, cancel the others, and return the winner's keyword and value.
@@ -271,20 +236,25 @@ class Context:
         return await races.race(self._flow(name), name, branches)
 
     async def sleep(self, name: str, duration: Duration) -> None:
-        """Wait for up to 30 days, counted from the first attempt that has come here."""
-        duration_ms = partial(_milliseconds, duration, "the duration of a sleep")
+        """Wait for up to five years, counted from the first attempt that has come here."""
+        sleep_ms = partial(duration_ms, duration, "the duration of a sleep")
         if (flow := self._flow(name)) is None:
-            duration_ms()
+            sleep_ms()
         else:
-            await waits.sleep(flow, name, duration_ms)
+            await waits.sleep(flow, name, sleep_ms)
+
+    async def sleep_until(self, name: str, time: Time) -> None:
+        """Wait until an aware datetime within five years. The first attempt that has come here decides the time."""
+        if (flow := self._flow(name)) is not None:
+            await waits.sleep(flow, name, partial(left_ms, flow, time, "the end of a sleep"))
 
     async def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
-        """Return the value that `SubmittedJob.send` has sent under this name, before or during the wait.
+        """Return the first value that `SubmittedJob.send` has sent under this name, before or during the wait.
 
         Args:
             name: The step's name, and that of the value.
             type_: The type of the value.
-            timeout: Up to 30 days, or None to wait without a limit.
+            timeout: Up to five years, or None to wait without a limit.
 
         Raises:
             WaitTimeoutError: No value has come in time.
@@ -292,11 +262,48 @@ class Context:
         """
         if (flow := self._flow(name)) is None:
             raise CorgiError("invalid-argument", f"nobody can send {name!r} to a function that was called directly")
+        declared = value_type(Annotated[type_, "JSON"])
+        return cast("R", await waits.wait_for(flow, name, declared, partial(timeout_ms, timeout)))
 
-        def timeout_ms() -> int:
-            return -1 if timeout is None else _milliseconds(timeout, "the timeout of a wait")
+    def receive(
+        self, name: str, type_: type[R], *, until: Time | None = None, timeout: Duration | None = None
+    ) -> AsyncIterator[R]:
+        """Iterate over the values that are sent under this name, in order. A later call continues with the next one.
 
-        return cast("R", await waits.wait_for(flow, name, value_type(Annotated[type_, "JSON"]), timeout_ms))
+        Args:
+            name: The name of the mailbox. The wait for each value is a step, "NAME #1" and so on.
+            type_: The type of the values. One that does not fit is set aside.
+            until: The time after which the mailbox refuses values. The iteration ends when it has had the others.
+            timeout: The iteration also ends when no value has come for this long.
+        """
+        return Values(self._operations, name, value_type(Annotated[type_, "JSON"]), until, timeout)
+
+    def saga(self) -> Saga:
+        """Return an `async with` block whose actions are undone in reverse if it fails for good, or is cancelled.
+
+        Any other exception in the block fails the attempt, and the code around the block cannot catch it.
+        A flow can have one open saga, in the function's own task.
+        """
+        return Saga(self._operations)
+
+    async def patched(self, name: str) -> bool:
+        """Return False if the flow had passed this point before the function had this call, and otherwise True."""
+        with as_final:
+            flow = self._flow(step_name(name))
+        return flow is None or await patches.patched(flow, name)
+
+    async def continue_as_new(self, *argument: object) -> NoReturn:
+        """End the function, and run it again with this argument and without stored steps.
+
+        The job keeps its ID, its names, its key and the values that its mailboxes have not handed out.
+
+        Raises:
+            CorgiError: As for `step`. `invalid-step` unless the function was declared with `continues=True`.
+        """
+        if self._continuing is None or (flow := self._flow("continue_as_new")) is None:
+            text = "only a job of a function with continues=True can continue as new"
+            raise StepError("invalid-step", text, hint="declare it with @app.job(continues=True), and submit it")
+        await lives.continue_as_new(flow, child_of(self._continuing, argument, None).jobs[0])
 
     async def add_name(self, name: str) -> None:
         """Give this job a further name, for `Function.named`. This is a step.
@@ -307,50 +314,12 @@ class Context:
         if (flow := self._flow(naming.step_of(name))) is not None and self.message is not None:
             await naming.add_name(flow, self.message.job_id, name, value_type(None))
 
-    async def _step(
-        self, name: str, work: Callable[..., Any], arguments: tuple[Any, ...], given: StepArguments, in_thread: InThread
-    ) -> Any:
-        def run() -> Awaitable[Any]:
-            hooks = _NO_HOOKS if self._attempt is None else self._attempt.hooks
-            return run_work(name, partial(work, *arguments), hooks, self, in_thread)
-
-        type_, options = _step_arguments(name, work, given)
-        flow = self._flow(name)
-        return await (run() if flow is None else tries.step(flow, name, type_, run, options))
-
-    async def _transaction(
-        self,
-        name: str,
-        source: object,
-        work: Callable[..., Any],
-        arguments: tuple[Any, ...],
-        given: StepArguments,
-        in_thread: InThread,
-    ) -> Any:
-        type_, options = _step_arguments(name, work, given)
-        database, bound = checkpoints.prepared(name, source, work, arguments, options)
-        hooks = _NO_HOOKS if self._attempt is None else self._attempt.hooks
-        as_step = partial(run_work, name, hooks=hooks, context=self, in_thread=in_thread)
-        if (flow := self._flow(name)) is None:
-            return await as_step(partial(database.run, bound, checkpoints.Guard()))
-        key = self.idempotency_key(name).encode()
-        call = checkpoints.Transaction(database, key, bound, as_step, hooks != _NO_HOOKS, in_thread)
-        return await checkpoints.transaction(flow, name, type_, call, options)
-
-    async def _call(self, name: str, function: Callee[*tuple[Any, ...], Any], call: Call, *, raises: bool) -> list[Any]:
-        if (flow := self._flow(name)) is not None:
-            return await calls.call(flow, name, call, raises=raises)
-        return [await function._run_here(job) for job in call.jobs]
+    @property
+    def _operations(self) -> Operations:
+        return Operations(self._attempt, self)
 
     def _flow(self, name: str) -> Flow | None:
-        if self._attempt is None:
-            return None
-        if outer := in_step.get():
-            hint = "take it in the function itself, or make the outer step a child job"
-            raise StepError("invalid-step", f"{name!r} is inside the step {outer!r}", hint=hint)
-        if asyncio.get_running_loop() is not self._attempt.loop:
-            raise StepError("invalid-step", f"{name!r} is in another event loop", hint="use job.sync in a thread")
-        return self._attempt.flow()
+        return self._operations.flow(name)
 
 
 class BlockingContext:
@@ -368,9 +337,7 @@ class BlockingContext:
             return work(*arguments)
         caller = Caller()
         in_thread = caller.run if options.get("timeout") is None else attempt.run_in_thread
-        return cast(
-            "R", attempt.threads.perform(self._context._step(name, work, arguments, options, in_thread), caller)
-        )
+        return cast("R", self._run(self._context._operations.step(name, work, arguments, options, in_thread), caller))
 
     def transaction(
         self,
@@ -383,8 +350,8 @@ class BlockingContext:
         """Like `Context.transaction`, in the caller's thread."""
         if (attempt := self._context._attempt) is None:
             return cast("R", checkpoints.run_directly(name, database, work, arguments))
-        caller = Caller()
-        operation = self._context._transaction(name, database, work, arguments, options, caller.run)
+        caller, key = Caller(), self._context.idempotency_key(name)
+        operation = self._context._operations.transaction(name, database, work, arguments, options, key, caller.run)
         return cast("R", attempt.threads.perform(operation, caller))
 
     def gather(self, *branches: Callable[[], R]) -> list[R]:
@@ -431,53 +398,51 @@ class BlockingContext:
     ) -> list[Any]:
         """Like `Context.call_all`."""
         call = _list_of(function, items, priority)  # in this thread, as a queryset needs
-        return self._run(self._context._call(name, function, call, raises=not return_failures))
+        return self._run(self._context._operations.call(name, function, call, raises=not return_failures))
 
     def sleep(self, name: str, duration: Duration) -> None:
         """Like `Context.sleep`."""
         self._run(self._context.sleep(name, duration))
 
+    def sleep_until(self, name: str, time: Time) -> None:
+        """Like `Context.sleep_until`."""
+        self._run(self._context.sleep_until(name, time))
+
     def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
         """Like `Context.wait_for`."""
         return self._run(self._context.wait_for(name, type_, timeout=timeout))
+
+    def receive(
+        self, name: str, type_: type[R], *, until: Time | None = None, timeout: Duration | None = None
+    ) -> Iterator[R]:
+        """Like `Context.receive`."""
+        values = cast("Values[R]", self._context.receive(name, type_, until=until, timeout=timeout))
+        while (received := self._run(values.next())) is not None:
+            yield received[0]
+
+    def saga(self) -> BlockingSaga:
+        """Like `Context.saga`, as a `with` block."""
+        return BlockingSaga(self._context.saga(), self._run)
+
+    def patched(self, name: str) -> bool:
+        """Like `Context.patched`."""
+        return self._run(self._context.patched(name))
+
+    def continue_as_new(self, *argument: object) -> NoReturn:
+        """Like `Context.continue_as_new`."""
+        self._run(self._context.continue_as_new(*argument))
 
     def add_name(self, name: str) -> None:
         """Like `Context.add_name`."""
         self._run(self._context.add_name(name))
 
-    def _run(self, operation: Coroutine[Any, Any, R]) -> R:
+    def _run(self, operation: Coroutine[Any, Any, R], caller: Caller | None = None) -> R:
         if self._context._attempt is None:
             with concurrent.futures.ThreadPoolExecutor(1) as pool:  # the caller's thread may have an event loop
                 return pool.submit(asyncio.run, operation).result()
-        return self._context._attempt.threads.perform(operation, Caller())
-
-
-def _step_arguments(name: str, work: object, given: StepArguments) -> tuple[ValueType, StepOptions]:
-    if not callable(work):
-        if inspect.iscoroutine(work):
-            work.close()
-        hint = "pass the function and its arguments, without calling it"
-        raise StepError("invalid-step", f"the work of the step {name!r} is not a function", hint=hint)
-    if not given:
-        return type_of_step(name, work, INFERRED), NO_OPTIONS
-    options: dict[str, Any] = dict(given)
-    type_ = type_of_step(name, work, options.pop("returns", INFERRED))
-    if unknown := options.keys() - StepOptions._fields:
-        hint = "pass the arguments of its function by position, or with functools.partial"
-        raise StepError("invalid-step", f"the step {name!r} has no option {min(unknown)!r}", hint=hint)
-    return type_, StepOptions(**options) if options else NO_OPTIONS
+        return self._context._attempt.threads.perform(operation, caller or Caller())
 
 
 def _list_of(function: Callee[V, R], items: Items[V], priority: int | None) -> Call:
     with as_final:
         return function._calls_of(items, priority)._replace(is_list=True)
-
-
-def _milliseconds(duration: Duration, subject: str) -> int:
-    try:
-        duration_ms = int(seconds(duration, subject, zero=True) * 1000)
-    except CorgiError as error:
-        raise StepError.of(error) from None
-    if duration_ms > DELAY_MS_MAX:
-        raise StepError("invalid-argument", f"{subject} can be at most 30 days, not {duration!r}")
-    return duration_ms

@@ -12,9 +12,10 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Un
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.client.app.context import Callee, Context
+from corgi.client.app.context import Context
 from corgi.client.app.declarations import FunctionQueue, missing_topic, resolve
 from corgi.client.app.link import Link
+from corgi.client.app.operations import Callee
 from corgi.client.app.outbox import Outbox, checked_outbox
 from corgi.client.app.signature import Signature
 from corgi.client.arguments import Duration, Headers, as_bytes, header_list, seconds
@@ -61,6 +62,7 @@ class Execution(NamedTuple):
     in_thread: bool
     policy: RetryPolicy
     timeout_s: float
+    continues: bool = False
 
 
 class Function(Callee[*A, R]):
@@ -349,8 +351,8 @@ class _ResumedJob(SubmittedJob[R]):
     async def cancel(self) -> bool:
         return await (await self._connected()).cancel()
 
-    async def send(self, name: str, value: object) -> bool:
-        return await (await self._connected()).send(name, value)
+    async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
+        return await (await self._connected()).send(name, value, dedup_id=dedup_id)
 
     async def _connected(self) -> SubmittedJob[R]:
         mq = await self._app._link().client()

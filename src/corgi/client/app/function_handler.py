@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
@@ -20,6 +20,7 @@ from corgi.client.flows.replay.following import running_job
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.steps import Steps, Worker
 from corgi.client.flows.replay.transactions import watch_attempt
+from corgi.client.messages import Message
 
 
 class FunctionHandler:
@@ -31,6 +32,7 @@ class FunctionHandler:
         self._policy = function._execution.policy
         self._function = function._execution.call
         self._signature = function._signature
+        self._continuing = function if function._execution.continues else None
         self._hooks = hooks
         self._worker = worker
         self._thread_entry = future_safe(self._call_plain)
@@ -42,7 +44,7 @@ class FunctionHandler:
         if self._signature.context_name or self._hooks.on_loop or self._hooks.in_place:
             return self._with_steps(attempt, job, threads)
         context = Context(job)
-        return self._start(attempt, threads, self._arguments(context), context)
+        return self._start(attempt, threads, self._arguments(job, context), context)
 
     def encode(self, returned: object) -> bytes | None:
         encoded = self._signature.result.encode(returned)
@@ -56,20 +58,24 @@ class FunctionHandler:
         steps = Steps(self._worker, attempt, self._policy, in_thread=self.in_thread)
         watch_attempt()
         try:
-            return await steps.around(self._in_hooks(attempt, threads, Context(job, steps)))
+            return await steps.around(self._in_hooks(attempt, threads, job, steps))
         finally:
             if job.cancelled:
                 await steps.wait_for_threads()
 
-    async def _in_hooks(self, attempt: Attempt, threads: HandlerThreads | None, context: Context) -> object:
-        start = partial(self._start, attempt, threads, self._arguments(context), context)
+    async def _in_hooks(
+        self, attempt: Attempt, threads: HandlerThreads | None, job: Delivered[Any], steps: Steps
+    ) -> object:
+        context = Context(job, steps, self._continuing)
+        later = await steps.latest_argument() if self._continuing else None
+        start = partial(self._start, attempt, threads, self._arguments(later or job, context), context)
         if not (self._hooks.on_loop or self._hooks.in_place):
             return await start()
         return await self._hooks.around(context, start, in_place=not self.in_thread)
 
-    def _arguments(self, context: Context) -> tuple[object, ...]:
+    def _arguments(self, job: Message[bytes], context: Context) -> tuple[object, ...]:
         try:
-            return self._signature.decode(cast("Delivered[bytes]", context.message), context)
+            return self._signature.decode(job, context)
         except CorgiError as error:  # another attempt would fail in the same way
             raise Rejected(error.message) from error
 

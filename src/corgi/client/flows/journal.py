@@ -1,68 +1,21 @@
-"""A flow's journal as a client holds it, and the steps that a status lists (``base/flows``)."""
+"""A flow's journal as a client holds it (``base/flows``)."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
-from datetime import datetime
-from typing import Literal
-
-import msgspec
+from collections.abc import Iterable
 
 from corgi.base import flows
 from corgi.base.flows import Cancellation, Entry, EntryKind
-from corgi.client.arguments import as_datetime
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 
 _OWN_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL)
-_NAMING = frozenset((*_OWN_STEPS, EntryKind.FAILED, EntryKind.FAILURE, EntryKind.SENT))
-_ORDERED = frozenset((*_OWN_STEPS, EntryKind.FAILED))
+_NAMING = frozenset((*_OWN_STEPS, EntryKind.FAILED, EntryKind.FAILURE, EntryKind.SENT, EntryKind.PATCH))
+_OF_SAGAS = (EntryKind.SAGA, EntryKind.SAGA_END, EntryKind.UNDOING, EntryKind.UNDONE, EntryKind.ACTION)
+_ORDERED = frozenset((*_OWN_STEPS, *_OF_SAGAS, EntryKind.FAILED))
 _RETRY_LIST = (EntryKind.FAILURE, EntryKind.PENDING)
 _CLOSING = frozenset((*_RETRY_LIST, EntryKind.CANCELLED, EntryKind.SET_ASIDE))
-_RECEIVED = "wait", "succeeded"
-StepState = Literal["succeeded", "failed", "waiting", "timed_out", "cancelled", "sent", "set_aside", "abandoned"]
-
-
-class JobChild(msgspec.Struct, frozen=True):
-    """A job that a step has called.
-
-    Attributes:
-        id: Its ID, or None while that is not recorded.
-        state: "unfinished" until its outcome has reached the caller, and then as in `JobStatus`.
-        error: As in `JobStatus`.
-        ended: When its outcome has reached the caller, or None.
-    """
-
-    id: str | None
-    state: str
-    error: str = ""
-    ended: datetime | None = None
-
-
-class JobStep(msgspec.Struct, frozen=True):
-    """A step of a job. One of the kind "step" is listed once it has returned, or has failed an attempt.
-
-    Attributes:
-        name: Its name.
-        kind: "step", "call", "sleep" or "wait".
-        state: "waiting", "succeeded", "failed", "timed_out" or "cancelled", or "abandoned" if the job has ended during
-            a wait. A value that the job has not read is "sent", or "set_aside" if it does not fit its type.
-        started: When it began, or None if that is not recorded.
-        ended: When it ended, or None.
-        due: When a sleep, a timeout or a step's backoff ends, or None.
-        error: The error of a failed step, or why a value was set aside.
-        children: The jobs of a call, in the order of its arguments.
-    """
-
-    name: str
-    kind: Literal["step", "call", "sleep", "wait"]
-    state: StepState
-    started: datetime | None = None
-    ended: datetime | None = None
-    due: datetime | None = None
-    error: str = ""
-    children: tuple[JobChild, ...] = ()
 
 
 class Journal:
@@ -77,6 +30,8 @@ class Journal:
         last_failures: By name, what a retry repeats, unless an attempt has stored something since.
         closed_waits: The names for which the leader does not know the deadline of a wait that continues.
         is_plain: Whether it has no failed step and no cancellation.
+        life: How often the flow has continued as new. ``own_token`` stands for it in this life.
+        saga: The number of its latest saga. ``actions`` has the ACTION entries of all.
         run: As in ``FlowState``, like ``forgiven`` and ``format``.
         has_threads: Whether a suspension has overlooked a thread of the function.
     """
@@ -85,10 +40,12 @@ class Journal:
         self.token = token
         self.run = self.forgiven = self.format = 0
         self.has_threads = False
-        self.restart(0)
+        self.restart(0, 0)
 
-    def restart(self, born_ms: int) -> None:
-        self.born_ms = born_ms
+    def restart(self, born_ms: int, life: int) -> None:
+        self.born_ms, self.life, self.own_token = born_ms, life, flows.token_of_life(self.token, life)
+        self.saga = 0
+        self.actions: list[Entry] = []
         self.count = self.arrivals = self.steps = self.size = 0
         self.last_failures: dict[str, Entry] = {}
         self.own: list[tuple[int, Entry]] = []
@@ -98,11 +55,11 @@ class Journal:
         self._positions: dict[int, int] = {}  # by the ``id`` of the entries that count
         self._generations: dict[str, int] = {}  # of calls and waits; by name, in the order of the steps
         self._successes: dict[str, Entry] = {}  # by token, of the children that have succeeded after a failure
-        self._values: dict[str, list[Entry]] = {}
+        self.values: dict[str, list[Entry]] = {}
         self._children: dict[tuple[str, int], list[tuple[int, int, bytes]]] = {}
         self._times: list[int] = []  # by position, the latest time so far
-        self._failures: dict[str, Entry] = {}  # the latest of each name
-        self._cancelled: set[str] = set()
+        self.failures: dict[str, Entry] = {}  # the latest of each name
+        self.cancelled: set[str] = set()
         self._cancellations: dict[tuple[str, int], Entry] = {}  # by name and use, the first that is not void
         self._passed: set[tuple[str, int]] = set()  # among those
 
@@ -136,11 +93,15 @@ class Journal:
         if kind in (EntryKind.WAIT, EntryKind.CALL):
             self._generations[name] = max(self._generations[name], entry.generation)
             self.closed_waits.discard(name)
-            self._cancelled.discard(name)
+            self.cancelled.discard(name)
+        elif kind == EntryKind.SAGA:
+            self.saga = max(self.saga, entry.number)
+        elif kind == EntryKind.ACTION:
+            self.actions.append(entry)
         elif kind == EntryKind.SENT:
-            self._values.setdefault(name, []).append(entry)
+            self.values.setdefault(name, []).append(entry)
         elif kind in (EntryKind.FAILED, EntryKind.FAILURE):
-            self._failures[name] = entry
+            self.failures[name] = entry
         elif kind == EntryKind.CANCELLED and (name, entry.generation) not in self._passed:
             self._note_cancellation(position, entry)
         if kind in (EntryKind.FAILED, EntryKind.CANCELLED):
@@ -152,10 +113,10 @@ class Journal:
         use = entry.name, entry.generation
         if entry.number == Cancellation.VOID:
             self._cancellations.pop(use, None)
-            self._cancelled.discard(entry.name)
+            self.cancelled.discard(entry.name)
         elif self._cancellations.setdefault(use, entry) is entry:
             self.own.append((position, entry))
-            self._cancelled.add(entry.name)
+            self.cancelled.add(entry.name)
         if entry.number == Cancellation.PASSED:
             self._passed.add(use)
 
@@ -169,6 +130,34 @@ class Journal:
         """Return whether the function has gone past the failure or the cancellation that this entry is about."""
         key = fact.name, fact.generation
         return key in self._passed if fact.kind == EntryKind.CANCELLED else (fact.kind, *key) in self._entries
+
+    @property
+    def names(self) -> Iterable[str]:
+        """Those of the steps and the values, in the order in which they were first stored."""
+        return self._generations.keys()
+
+    def of_saga(self, kind: EntryKind, number: int) -> Entry | None:
+        return self.get(kind, flows.saga_entry(kind, number).name)
+
+    def stop_of(self, saga: int) -> int | None:
+        """Return the position of the CANCEL or the UNDOING that has kept a saga from completing."""
+        stops = filter(None, [self.of_saga(kind, saga) for kind in (EntryKind.CANCEL, EntryKind.UNDOING)])
+        stop = min(map(self.position, stops), default=self.count)
+        return stop if stop < self.position(self.of_saga(EntryKind.SAGA_END, saga)) else None
+
+    @property
+    def is_undoing(self) -> bool:
+        """Whether the latest saga is stopped, and the function has not continued after it."""
+        if not self.saga or self.stop_of(self.saga) is None:
+            return False
+        return bool(self.of_saga(EntryKind.CANCEL, self.saga) or not self.of_saga(EntryKind.UNDONE, self.saga))
+
+    @property
+    def has_open_saga(self) -> bool:
+        return self.is_undoing or bool(self.saga and self.stop_of(self.saga) is None and not self._has_completed())
+
+    def _has_completed(self) -> bool:
+        return self.of_saga(EntryKind.SAGA_END, self.saga) is not None
 
     def has_step(self, name: str) -> bool:
         return name in self._generations
@@ -194,27 +183,20 @@ class Journal:
         """Return whether a failed attempt has given up this try of a step, so that the next one takes its place."""
         return bool(self.get(EntryKind.FAILURE, name, generation) and not self.get(EntryKind.PASSED, name, generation))
 
-    def count_set_aside(self, name: str) -> int:
-        number = 0
-        while self.get(EntryKind.SET_ASIDE, name, number) is not None:
-            number += 1
-        return number
+    def next_value(self, name: str, first: int) -> tuple[int, Entry | None]:
+        """Return the number of the first value from this one on that was not set aside, and the value if it is here."""
+        while self.get(EntryKind.SET_ASIDE, name, first) is not None:
+            first += 1
+        values = self.values.get(name, ())
+        return first, values[first] if first < len(values) else None
 
-    def last_set_aside(self, name: str) -> Entry | None:
-        return self.get(EntryKind.SET_ASIDE, name, self.count_set_aside(name) - 1)
-
-    def value(self, name: str) -> Entry | None:
-        """Return the first value with this name that was not set aside."""
-        values, number = self._values.get(name, ()), self.count_set_aside(name)
-        return values[number] if number < len(values) else None
-
-    def received(self, name: str, generation: int) -> Entry | None:
-        """Return the value that a wait has received in time."""
-        sent, wait = self.value(name), self.get(EntryKind.WAIT, name, generation)
-        if sent is None or wait is None or self.position(sent) < self.position(wait):
+    def received(self, wait: Entry, number: int) -> Entry | None:
+        """Return the value with this number, if it has come in time for a wait."""
+        _, sent = self.next_value(wait.text or wait.name, number)
+        if sent is None or self.position(sent) < self.position(wait):
             return sent
         is_overdue = sent.state != flows.IN_TIME and 0 <= wait.number < sent.time_ms - wait.time_ms
-        has_elapsed = self.position(self.get(EntryKind.ELAPSED, name, generation)) < self.position(sent)
+        has_elapsed = self.position(self.get(EntryKind.ELAPSED, wait.name, wait.generation)) < self.position(sent)
         return None if is_overdue or has_elapsed else sent
 
     def outcome(self, child: bytes, *, latest: bool = False) -> Entry | None:
@@ -225,7 +207,7 @@ class Journal:
     def children_of(self, call: Entry) -> list[tuple[int, int, bytes]]:
         """Return ``flows.children_of`` a CALL that counts. Every replay asks for them."""
         if (key := (call.name, call.generation)) not in self._children:
-            self._children[key] = flows.children_of(self.token, call)
+            self._children[key] = flows.children_of(self.own_token, call)
         return self._children[key]
 
     def children(self, name: str) -> list[tuple[str | None, Entry | None]]:
@@ -242,67 +224,3 @@ class Journal:
                 id_ = None if offset < 0 else JobAddress(call.text, partition, JobQuery(token, offset)).id
                 children[position] = id_, outcome
         return list(children.values())
-
-    def listed(self, *, has_ended: bool) -> Iterator[JobStep]:
-        """Yield the steps in the order in which they were first stored, each after its values that were not read."""
-        for name in self._generations:
-            step = self._step(name)
-            yield from self._unread(name, is_received=step is not None and (step.kind, step.state) == _RECEIVED)
-            if step is not None and step.state == "waiting" and (has_ended or name in self._cancelled):
-                yield msgspec.structs.replace(step, state="cancelled" if name in self._cancelled else "abandoned")
-            elif step is not None:
-                yield step
-
-    def _unread(self, name: str, *, is_received: bool) -> Iterator[JobStep]:
-        for number, sent in enumerate(self._values.get(name, ())):
-            if (misfit := self.get(EntryKind.SET_ASIDE, name, number)) is not None:
-                yield JobStep(name, "wait", "set_aside", None, _time(sent), error=misfit.text)
-            elif not is_received:
-                yield JobStep(name, "wait", "sent", None, _time(sent))
-
-    def _step(self, name: str) -> JobStep | None:
-        generation = self.generation_of(name)
-        elapsed = self.get(EntryKind.ELAPSED, name, generation)
-        if (call := self.get(EntryKind.CALL, name, generation)) is not None:
-            return self._call(call)
-        if (call := self.get(EntryKind.CALL, name, generation - 1)) is not None:  # it waits for retried children
-            return msgspec.structs.replace(self._call(call), state="waiting", ended=None)
-        if (sleep := self.get(EntryKind.SLEEP, name)) is not None:
-            due = as_datetime(sleep.time_ms + sleep.number)
-            if name in self._cancelled or self.end_of_sleep(sleep) is None:
-                return JobStep(name, "sleep", "waiting", _time(sleep), None, due)
-            return JobStep(name, "sleep", "succeeded", _time(sleep), _time(elapsed) or due, due)
-        if (wait := self.get(EntryKind.WAIT, name, generation)) is not None:
-            sent = None if name in self._cancelled else self.received(name, generation)
-            state: StepState = "succeeded" if sent else "timed_out" if elapsed else "waiting"
-            ended = None if (end := sent or elapsed) is None else as_datetime(max(end.time_ms, wait.time_ms))
-            limit = None if wait.number < 0 else as_datetime(wait.time_ms + wait.number)
-            return JobStep(name, "wait", state, _time(wait), ended, limit)
-        if (step := self.get(EntryKind.STEP, name)) is not None:
-            return JobStep(name, "step", "succeeded", as_datetime(step.time_ms - step.number), _time(step))
-        if (failure := self._failures.get(name)) is None:
-            return None
-        if failure.state == flows.BACKOFF:
-            return JobStep(
-                name, "step", "waiting", due=as_datetime(failure.time_ms + failure.number), error=failure.text
-            )
-        return JobStep(name, "step", "failed", None, _time(failure), error=failure.text)
-
-    def _call(self, call: Entry) -> JobStep:
-        children = [
-            JobChild(id_, "unfinished") if one is None else JobChild(id_, one.state, one.text, _time(one))
-            for id_, one in self.children(call.name)
-        ]
-        ends = [child.ended for child in children if child.ended is not None]
-        failure = self.get(EntryKind.FAILURE, call.name, call.generation)
-        error = "" if failure is None else failure.text
-        if len(ends) < len(children):
-            return JobStep(call.name, "call", "waiting", _time(call), error=error, children=tuple(children))
-        state: StepState = "succeeded" if all(child.state == "succeeded" for child in children) else "failed"
-        ended = max(ends, default=_time(call))
-        error = error if state == "failed" else ""
-        return JobStep(call.name, "call", state, _time(call), ended, error=error, children=tuple(children))
-
-
-def _time(entry: Entry | None) -> datetime | None:
-    return None if entry is None else as_datetime(entry.time_ms)

@@ -28,6 +28,14 @@ def check_size(value: bytes, subject: str) -> None:
         raise CorgiError("record-too-large", text, hint="store it elsewhere, and pass on its location")
 
 
+def id_of_value(dedup_id: object) -> str:
+    """Validate the deduplication ID of a sent value. Raises "invalid-argument"."""
+    if not (isinstance(dedup_id, str) and 0 < len(dedup_id) <= flows.TEXT_CHARACTERS_MAX and dedup_id.isprintable()):
+        text = f"dedup_id must be 1 to {flows.TEXT_CHARACTERS_MAX} printable characters, not {dedup_id!r:.100}"
+        raise CorgiError("invalid-argument", text)
+    return dedup_id
+
+
 async def read_flow(shell: Shell, address: JobAddress) -> tuple[Journal, ReadFlowReply]:
     """Return a job's journal without its values, and the last reply."""
     route = await route_of(shell, address.topic)
@@ -35,19 +43,22 @@ async def read_flow(shell: Shell, address: JobAddress) -> tuple[Journal, ReadFlo
     while True:
         request = ReadFlow(route.topic, address.partition, journal.token, journal.count)
         reply = await ask_for(shell, request, ReadFlowReply, group=int(route.groups[address.partition]))
-        for entry in () if reply.flow is None else reply.flow.entries:
+        if reply.flow is not None and reply.flow.born_ms != journal.born_ms:  # the flow may have continued as new
+            journal.restart(reply.flow.born_ms, reply.flow.life)
+        for entry in reply.flow.entries if reply.flow is not None and reply.flow.first == journal.count else ():
             journal.add(entry)
         if reply.flow is None or journal.count >= reply.flow.count:
             return journal, reply
 
 
-async def send_value(shell: Shell, address: JobAddress, name: str, value: object) -> bool:
+async def send_value(shell: Shell, address: JobAddress, name: str, value: object, dedup_id: str | None = None) -> bool:
     """Implement ``SubmittedJob.send``, for an address with a partition."""
     encoded = encode_undeclared(value)
     check_size(encoded, f"the value for {step_name(name)!r}")
+    id_ = shell.token() if dedup_id is None else id_of_value(dedup_id)
     route = await route_of(shell, address.topic)
     if address.partition >= route.partitions:
         return False
-    entry = Entry(EntryKind.SENT, name, bytes(encoded), supplement=supplement_of(encoded))
+    entry = Entry(EntryKind.SENT, name, bytes(encoded), text=id_, supplement=supplement_of(encoded))
     request = SendValue(route.topic, address.partition, address.query, entry)
     return (await ask_for(shell, request, SendValueReply, group=int(route.groups[address.partition]))).counts

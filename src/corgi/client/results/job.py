@@ -13,7 +13,7 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
-from corgi.client.flows.journal import JobStep
+from corgi.client.flows.listing import JobStep, listed
 from corgi.client.flows.requests import read_flow, send_value
 from corgi.client.results.ids import ANY_PARTITION, JobAddress
 from corgi.client.results.watch import JobWatch, Report, ask_about
@@ -51,6 +51,7 @@ class JobStatus(msgspec.Struct, frozen=True):
         error: The error of a dead job, or a further explanation of another ending, or "".
         progress: The value of its handler's last call of `message.progress`, or None.
         steps: The steps of a function's job, with its children. While it waits for one, its state is "waiting".
+            From the failure or the cancellation of a saga until its end, it is "undoing".
     """
 
     state: State
@@ -154,36 +155,40 @@ class SubmittedJob(Generic[R]):
             yield status
 
     @write_call
-    async def send(self, name: str, value: object) -> bool:
-        """Send a value to the job's `wait_for` with this name, before or while it waits. The first value counts.
+    async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
+        """Send a value to the job's `wait_for` or `receive` with this name, before or while it waits.
 
         Args:
-            name: The name of the wait.
+            name: The name of the wait, which returns the first value, or of the mailbox.
             value: Anything that has a JSON form of at most 512 KiB.
+            dedup_id: The job ignores the value if one of its last 1,000 has had this name and ID.
 
         Returns:
-            Whether the job has this value. False means that it was sent another one first, or that the wait or the
-            job has ended. A dead job accepts a value for the retry of its letter.
+            Whether the job has this value. False means that the wait has another one, or that the wait, the mailbox
+            or the job has ended. A job accepts any value before it waits, and a dead job for the retry of its letter.
 
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
         shell = self._watch.shell
-        return await send_value(shell, await known_address(shell, self._located), name, value)
+        return await send_value(shell, await known_address(shell, self._located), name, value, dedup_id)
 
     async def _status_of(self, report: Report, progress: object) -> JobStatus:
         status = _status_of(report.job, progress)
         if not report.has_steps:
             return status
         journal, reply = await read_flow(self._watch.shell, self._located)
-        steps = tuple(journal.listed(has_ended=status.ended))
-        return replace(status, state="waiting" if reply.is_waiting and not status.ended else status.state, steps=steps)
+        status = replace(status, steps=listed(journal, has_ended=status.ended))
+        if status.ended or not (journal.is_undoing or reply.is_waiting):
+            return status
+        return replace(status, state="undoing" if journal.is_undoing else "waiting")
 
     @write_call
     async def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
 
         A job that is still delayed is never published, as with `mq.timers.cancel`, so no consumer group receives it.
+        A flow with an open saga first undoes that.
 
         Raises:
             CorgiError: `unknown-job` while its state is "unknown". The job is not cancelled, and may still run.

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import source_of, token_of
 from corgi.base.part_names import is_batches_name
-from corgi.client.flows.journal import JobChild, JobStep
+from corgi.client.flows.listing import JobChild, JobStep
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.ids import job_id_of

@@ -8,14 +8,16 @@ from msgspec.structs import replace
 
 from corgi.base import flows, levels
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind, Parent
+from corgi.base.flows import Entry, EntryKind, Parent, SagaState
+from corgi.broker.queues.flows import values
 from corgi.broker.queues.flows.journals import Round
 from corgi.broker.queues.flows.records import Head, Notice
 from corgi.wire.flow_messages import FlowUpdate
 from corgi.wire.outcome_messages import JobQuery
 
-DEADLINES_MAX = 1_000  # of one flow; a value for an older wait is accepted, and its status shows that it was not read
-_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL)
+BY_PARENT = "its parent"
+_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL, EntryKind.UNDOING, EntryKind.BEGINNING)
+_UNCANCELLED = (EntryKind.SAGA, EntryKind.BEGINNING)  # a job that is about to be cancelled must not store these
 
 
 def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed: bool) -> Head | CorgiError:
@@ -32,11 +34,15 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
     if head is not None and is_postponed:
         round_.put(flow.token, head := head.with_wake_up())
     head = head or Head(round_.now_ms, flow.offset, flow.offset)
-    if head.format > flow.format:  # no other error interrupts an older worker's function, which could catch it
-        return CorgiError("job-over", "the steps of this job need a newer worker")
+    if (refusal := _refusal(head, flow)) is not None:
+        return refusal
     round_.read.append(flow.token)
     if not (flow.entries or flow.awaits):
         return head
+    if flow.entries and flow.entries[0].kind == EntryKind.BEGINNING:
+        if flow.entries[0].number != head.count or head.saga_state:
+            return CorgiError("checkpoint-moved", "the journal has entries that this attempt has not read")
+        head = _in_next_life(round_, head, flow.entries)
     if (refusal := _over_limit(head, flow.entries)) is not None:
         return refusal
     knows_all = head.count == (flow.known if flow.born_ms == head.born_ms else 0)
@@ -46,7 +52,7 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
         return levels.not_active("the decisions of a flow", levels.FLOW_DECISIONS)
     head = replace(head, has_children=has_children, format=newest_format if has_decisions else head.format)
     if newest_format:
-        head = _with_waits(head, flow.entries, round_.now_ms)
+        head = _with_sagas(values.with_waits(head, flow.entries, round_.now_ms), flow.entries)
         if flow.attempt - 1 > head.forgiven and any(entry.kind in _STEPS for entry in flow.entries):
             head = replace(head, forgiven=flow.attempt - 1)
     head = round_.append(flow.token, head, flow.entries)
@@ -56,24 +62,45 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
     return head
 
 
-def _with_waits(head: Head, entries: Sequence[Entry], now_ms: int) -> Head:
-    """Return a head that accepts the values for which the function can still wait after these entries."""
-    if all(entry.kind == EntryKind.STEP for entry in entries):
-        return head
-    deadlines, sent = dict(head.deadlines or {}), head.sent
+def _in_next_life(round_: Round, head: Head, entries: Sequence[Entry]) -> Head:
+    """Return an empty journal's head. The entries that are appended to it overwrite those of the earlier life."""
+    born_ms, longest = max(round_.now_ms, head.born_ms + 1), max(head.longest, head.count)
+    head = replace(head, born_ms=born_ms, life=head.life + 1, longest=longest, count=0, size=0, wake_at=0)
+    sent = tuple([flows.digest_of(entry) for entry in entries if entry.kind == EntryKind.SENT])
+    return replace(head, sent=sent, values=len(sent), deadlines=None, mailboxes=(), saga=0, has_children=False)
+
+
+def _with_sagas(head: Head, entries: Sequence[Entry]) -> Head:
+    """An overlapping attempt can repeat any of these entries later."""
     for entry in entries:
-        kind, name = entry.kind, flows.digest_of_name(entry.name)
-        is_repeated = kind == EntryKind.PENDING or (kind == EntryKind.FAILURE and entry.state == flows.STORED)
-        is_repeated |= kind == EntryKind.CANCELLED and entry.number == flows.Cancellation.VOID
-        if kind == EntryKind.SET_ASIDE:
-            sent = tuple([digest for digest in sent if digest != entry.value])
-        elif is_repeated or (kind == EntryKind.WAIT and entry.number < 0):
-            deadlines.pop(name, None)
-        elif kind == EntryKind.WAIT and not any(digest.startswith(name) for digest in sent):
-            deadlines[name] = now_ms + entry.number
-        elif entry.state == flows.OF_WAIT or (kind == EntryKind.ELAPSED and name in deadlines):
-            deadlines[name] = 0
-    return replace(head, sent=sent, deadlines=dict(list(deadlines.items())[-DEADLINES_MAX:]) or None)
+        kind, state = entry.kind, head.saga_state if entry.number == head.saga else SagaState.CLOSED
+        if kind == EntryKind.SAGA and entry.number > head.saga:
+            head = replace(head, saga=entry.number, saga_state=SagaState.OPEN.value)
+        elif kind == EntryKind.SAGA_END and state == SagaState.OPEN and head.cancelled_by is None:
+            head = replace(head, saga_state=SagaState.CLOSED.value)
+        elif kind == EntryKind.UNDOING and state == SagaState.OPEN:
+            head = replace(head, saga_state=SagaState.UNDOING.value)
+        elif kind == EntryKind.UNDONE and state == SagaState.UNDOING:
+            head = replace(head, saga_state=SagaState.CLOSED.value, is_cancelled=head.cancelled_by is not None)
+    return head
+
+
+def cancel_saga(round_: Round, token: bytes, by: str) -> bool:
+    """Tell a flow to undo its open saga, and return whether it has one."""
+    head = round_.heads[token]
+    if head is None or head.is_finished or not head.saga_state:
+        return False
+    if head.cancelled_by is None:
+        head = replace(head.with_wake_up(), cancelled_by=by)
+        round_.append(token, head, [flows.saga_entry(EntryKind.CANCEL, head.saga)])
+    return True
+
+
+def _cancel_child(round_: Round, token: bytes, jobs_end: int) -> None:
+    if (head := round_.heads[token]) is None:  # this keeps an attempt of the parent from submitting the child later
+        round_.put(token, Head(round_.now_ms, jobs_end, is_cancelled=True, is_finished=True))
+    elif not (head.is_finished or cancel_saga(round_, token, BY_PARENT)):
+        round_.put(token, replace(head, is_cancelled=True))
 
 
 def run_at(round_: Round, token: bytes, offset: int) -> Head | None:
@@ -81,8 +108,9 @@ def run_at(round_: Round, token: bytes, offset: int) -> Head | None:
     head = round_.heads[token]
     if head is not None and (head.offset != offset or head.is_finished):
         is_new_run = head.offset >= 0 or head.is_finished
+        is_undone = head.cancelled_by is not None and not head.saga_state
         head = replace(head, offset=offset, is_finished=False, run=head.run + is_new_run, timer=b"")
-        round_.put(token, head := replace(head, is_cancelled=False, forgiven=0) if is_new_run else head)
+        round_.put(token, head := replace(head, is_cancelled=is_undone, forgiven=0) if is_new_run else head)
     return head
 
 
@@ -91,47 +119,54 @@ def link_child(round_: Round, token: bytes, parent: Parent, jobs_end: int) -> No
     round_.put(token, Head(round_.now_ms, jobs_end, parent=parent))
 
 
-def handle_child(round_: Round, token: bytes, parent: Parent) -> None:
-    """Keep a failed child from running again, and cancel it if its dead letter has been retried already."""
-    if (head := round_.heads[token]) is not None and head.parent == parent:
-        round_.put(token, replace(head, is_handled=True, is_cancelled=head.is_cancelled or not head.is_finished))
+def handle_child(round_: Round, token: bytes, parent: Parent, jobs_end: int) -> None:
+    """Keep a child from running again, and cancel it unless it has ended."""
+    head = round_.heads[token]
+    if head is not None and head.parent != parent:
+        return
+    if head is not None:
+        round_.put(token, replace(head, is_handled=True))
+    _cancel_child(round_, token, jobs_end)
 
 
 def send(round_: Round, job: JobQuery, entry: Entry, jobs_end: int) -> bool | CorgiError:
-    """Append a value for a job that can still run. Return whether it counts, also for a repeated request."""
+    """Append a value for a job that can still run. Return whether it has the value, also for a repeated request."""
     head = round_.heads[job.token]
     if head is None:
         origin, timer = (job.offset, b"") if job.offset >= 0 else (jobs_end, job.timer)
         head = Head(round_.now_ms, origin, job.offset, timer=timer, due_ms=job.due_ms)
-    name, digest = flows.digest_of_name(entry.name), flows.digest_of(entry)
-    for earlier in head.sent:
-        if earlier.startswith(name):
-            return earlier == digest
-    deadlines = dict(head.deadlines or {})
-    if (deadline_ms := deadlines.pop(name, None)) is not None and deadline_ms < round_.now_ms:
-        return False
-    entry = replace(entry, state="" if deadline_ms is None else flows.IN_TIME)
-    if len(head.sent) >= flows.SENT_MAX:
-        return CorgiError("too-many-steps", f"at most {flows.SENT_MAX} values can be sent to one job")
+    if values.is_repetition(head, entry) or (accepted := values.with_value(head, entry, round_.now_ms)) is None:
+        return values.has_value(head, entry)
+    if max(len(head.sent), head.values) >= flows.SENT_MAX:
+        text = f"at most {flows.SENT_MAX} values can be sent to one job"
+        return CorgiError("too-many-steps", f"{text}, until it continues as new")
     if (refusal := _over_limit(head, [entry])) is not None:
         return refusal
-    round_.append(job.token, replace(head, sent=(*head.sent, digest), deadlines=deadlines or None), [entry])
+    round_.append(job.token, accepted[0], [accepted[1]])
     return True
 
 
 def apply_notice(round_: Round, notice: Notice, jobs_end: int) -> None:
-    """Add a child's outcome to its parent's journal, or mark a child for cancellation."""
+    """Add a child's outcome to its parent's journal, or cancel a child."""
     head, outcome = round_.heads[notice.token], notice.outcome
     round_.store(notice.key, None)
     if outcome is None:
-        if head is None:  # this head keeps an attempt of the parent that is still running from submitting the child
-            round_.put(notice.token, Head(round_.now_ms, jobs_end, is_cancelled=True, is_finished=True))
-        elif not head.is_finished:
-            round_.put(notice.token, replace(head, is_cancelled=True))
+        _cancel_child(round_, notice.token, jobs_end)
     elif head is not None and head.count < 2 * flows.ENTRIES_MAX:
         if head.size + outcome.size > flows.FLOW_BYTES_MAX:
             outcome = replace(outcome, state=flows.TOO_LARGE, value=None, supplement=b"")
         round_.append(notice.token, head, [outcome])
+
+
+def _refusal(head: Head, flow: FlowUpdate) -> CorgiError | None:
+    """No error but "job-over" interrupts a function, which could catch the others."""
+    if head.format > flow.format:
+        return CorgiError("job-over", "the steps of this job need a newer worker")
+    if flow.life not in (-1, head.life):
+        return CorgiError("job-over", "the job has continued as new")
+    if head.is_cancelled and any(entry.kind in _UNCANCELLED for entry in flow.entries):
+        return CorgiError("job-over", "the job is being cancelled")
+    return None
 
 
 def _over_limit(head: Head, entries: Sequence[Entry]) -> CorgiError | None:

@@ -16,6 +16,7 @@ from corgi.base.job_results import token_of
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.endings import Endings, Hold, Order
+from corgi.broker.queues.flows.edits import BY_PARENT
 from corgi.broker.queues.flows.journals import Journals
 from corgi.broker.queues.flows.name_holders import NameHolders
 from corgi.broker.queues.flows.notices import Finisher, Inbox, Reports
@@ -35,7 +36,6 @@ from corgi.core.state.settled import Settled
 RETRY_S = 0.25
 IN_FLIGHT_S = 0.05  # before a job that is to be woken is checked again; its worker may return it without a write
 UNREAD_S = 1.0  # between checks of the woken jobs that have not run yet, EXPEDITED_MAX at a time
-CANCELLED_BY = "its parent"
 _UNTRIED = Try(0, 0)
 
 
@@ -153,6 +153,9 @@ class FlowLeader:
             offsets = sorted({Offset(job.offset) for job in jobs.values() if job.offset in tries})
             if attempts := {offset: tries[offset].attempts for offset in offsets if tries[offset].postponed}:
                 await end_backoffs(led, consumers, attempts, Cause.WAKE_UP)
+            failed = [Offset(job.offset) for job in jobs.values() if job.must_undo and job.offset not in attempts]
+            if retrying := {offset: tries[offset].attempts for offset in failed if offset in tries}:
+                await end_backoffs(led, consumers, retrying, Cause.RUN_NOW)
             for token, job in jobs.items():
                 watched.note_woken(token, job)
             if jobs:
@@ -181,15 +184,19 @@ class FlowLeader:
                 watched.unread[token] = watched.unread.pop(token)  # it is checked again after all others
 
     async def _cancel_jobs(self) -> None:
-        """Cancel the children of cancelled parents. An offset may be left from an earlier topic, so tokens decide."""
+        """Cancel children and undone sagas. An offset may be left from an earlier topic, so tokens decide."""
         tools, cancelling = self._tools, self.journals.watched.cancelling
         jobs = dict(islice(cancelling.items(), EXPEDITED_MAX))
         async with tools.led.leading(self._part.log.topic, self._part.log.partition) as part:
             offsets = {Offset(job.offset) for job in jobs.values() if job.offset < part.log.end}
             messages = await tools.lookup.find(part.group, part.log, offsets)
-            offsets = {offset for offset, message in messages.items() if token_of(message.headers) in jobs}
-            consumers = tools.led.consumers_of(part, part.log.settings.results_group, requested=False)
-            consumers.require_holders()
-            await tools.endings.end(consumers, offsets, Order(Cause.CANCELLATION, CANCELLED_BY, Hold.ANY))
+            heads, orders = await self.journals.heads(jobs), dict[str, set[Offset]]()
+            for offset, message in messages.items():
+                if (head := heads.get(token_of(message.headers) or b"")) is not None:
+                    orders.setdefault(BY_PARENT if head.cancelled_by is None else head.cancelled_by, set()).add(offset)
+            for by, offsets in orders.items():
+                consumers = tools.led.consumers_of(part, part.log.settings.results_group, requested=False)
+                consumers.require_holders()
+                await tools.endings.end(consumers, offsets, Order(Cause.CANCELLATION, by, Hold.ANY))
         for token in jobs:
             cancelling.pop(token, None)

@@ -206,12 +206,12 @@ class Finisher:
     ) -> None:
         """Add an order for each child that has not succeeded. It may not be submitted yet, or may have been retried."""
         children: dict[bytes, Destination] = {}
-        number = 0
+        number, own = 0, flows.token_of_life(token, head.life)
         while number < head.count:
             for entry in await self._journals.entries(token, number, head.count):
                 number += 1
                 if entry.kind == EntryKind.CALL:
-                    children |= {one: (entry.text, partition) for _, partition, one in flows.children_of(token, entry)}
+                    children |= {one: (entry.text, partition) for _, partition, one in flows.children_of(own, entry)}
                 elif entry.kind == EntryKind.OUTCOME and entry.state == "succeeded":
                     children.pop(entry.name.encode(), None)
         for child, destination in children.items():

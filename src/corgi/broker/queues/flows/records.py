@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from corgi.base.decoding import decode_or_none
-from corgi.base.flows import Entry, Parent
+from corgi.base.flows import Entry, Parent, SagaState
 from corgi.base.job_results import SUPPLEMENT, TOKEN_CHARACTERS, supplement_in
 from corgi.base.records import Header, RecordFields
 from corgi.wire.outcome_messages import JobQuery
@@ -55,10 +55,10 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
         version: The number of times that this head was written.
         run: How often the job was reopened after it had ended.
         is_finished: The job has ended, and its parent and its children have their notices.
-        is_cancelled: Its parent was cancelled. Without a ``parent``, that has happened before it was submitted.
+        is_cancelled: The leader is to cancel it. If it ``is_finished`` without a ``parent``, it must not be submitted.
         wake_at: The ``count`` at which to end its postponement, or 0.
         wake: The ``version`` in which a wake-up became due, or 0 once it is done.
-        sent: The ``digest_of`` each SENT entry that was not set aside.
+        sent: The ``digest_of`` each SENT entry that was not set aside, except in open mailboxes.
         timer: The ID of a delayed job's timer, which is due at ``due_ms``.
         letter: The offset of its dead letter, or -1 if none has been found.
         format: The ``flows.FORMAT`` that its entries need.
@@ -66,6 +66,11 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
         deadlines: By the digest of its name, until when a wait without a value accepts one. It is 0 if that has ended.
         is_handled: Its parent has gone past its failure.
         holder: In the head of a name, its job. Until it has one, the head has a ``reservation``.
+        values: The number of its SENT entries with an ID. ``ids`` has the ``digest_of_id`` of the latest ones.
+        mailboxes: The digests of their names.
+        saga: The number of its latest saga, which is in ``saga_state``.
+        cancelled_by: Who has cancelled it inside a saga. It ``is_cancelled`` once that is undone.
+        life: How often it has continued as new. ``longest`` is the highest ``count`` of the earlier lives.
     """
 
     born_ms: int
@@ -91,6 +96,14 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     is_handled: bool = False
     holder: NameHolder | None = None
     reservation: bytes = b""
+    values: int = 0
+    ids: tuple[bytes, ...] = ()
+    mailboxes: tuple[bytes, ...] = ()
+    saga: int = 0
+    saga_state: int = SagaState.CLOSED.value
+    cancelled_by: str | None = None
+    life: int = 0
+    longest: int = 0
 
     def with_wake_up(self) -> Head:
         """Return this head with a new wake-up, for its next version."""
@@ -99,18 +112,22 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     @property
     def watched(self) -> Watched | None:
         """What the leader must keep in memory, if it has to act when the job ends or its journal grows."""
-        if self.is_finished or not (self.parent or self.has_children or self.wake):
+        needs_leader = self.parent or self.has_children or self.wake or self.is_cancelled or self.saga_state
+        if self.is_finished or not needs_leader:
             return None
-        return Watched(self.origin, self.offset, self.wake, self.is_cancelled)
+        must_undo = self.cancelled_by is not None and self.saga_state == SagaState.OPEN
+        return Watched(self.origin, self.offset, self.wake, self.is_cancelled, bool(self.saga_state), must_undo)
 
 
-class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Some fields of a ``Head``."""
+class Watched(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """Some fields of a ``Head``. A job that ``must_undo`` was cancelled, and has not begun to undo its saga."""
 
     origin: int
     offset: int
     wake: int
     is_cancelled: bool
+    has_saga: bool = False
+    must_undo: bool = False
 
     @property
     def bucket(self) -> int:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
 from functools import partial
 
 from msgspec.structs import replace
@@ -19,10 +20,11 @@ from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs, manages
-from corgi.broker.queues.flows import edits
+from corgi.broker.queues.flows import edits, values
 from corgi.broker.queues.flows.journals import READ_BYTES, RECORD_BYTES, Journals, Round
 from corgi.broker.queues.flows.leader import RETRY_S, FlowLeader, Tools
 from corgi.broker.queues.flows.records import Head
+from corgi.broker.queues.flows.sagas import SagaGate, cancel_open_sagas
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.service.futures import Future
@@ -74,7 +76,9 @@ class Flows(Service):
         self._loaded: dict[Key, Future[None]] = {}  # for the requests that wait for a leader
         self._starting: dict[Key, float] = {}  # with the time at which to load its flows
         self._leaders: dict[GroupId, dict[Key, FlowLeader]] = {}
+        self._sagas = SagaGate()
         tools.led.when_ended.append(self._ended)
+        tools.endings.sparing = self.sparing
 
     # Requests
 
@@ -84,6 +88,7 @@ class Flows(Service):
             journals = (await self._leader_of(part)).journals
             machine, log = self._host.groups[part.group].machine, part.log
             newest_format = self._format(part)
+            self._sagas.check(part, message.flows)
 
             def update(round_: Round, flow: f.FlowUpdate) -> Head | CorgiError:
                 if flow.offset >= log.end or machine.ending_of(log, flow.offset) is not None:
@@ -120,7 +125,7 @@ class Flows(Service):
             def edit(round_: Round) -> tuple[Round, int, dict[bytes, int | None]] | None:
                 if message.handles and self._format(part):
                     for token in jobs:
-                        edits.handle_child(round_, token, message.parent)
+                        edits.handle_child(round_, token, message.parent, part.log.end)
                 elif round_.cursors.swept > message.mark:
                     return None
                 heads = {token: round_.heads[token] for token in jobs}
@@ -172,7 +177,8 @@ class Flows(Service):
             elif job.offset < 0 and not job.timer:
                 raise CorgiError("unknown-job")
             journals = (await self._leader_of(part)).journals
-            edit = partial(edits.send, job=job, entry=message.entry, jobs_end=part.log.end)
+            entry = message.entry if self._format(part) else replace(message.entry, text="")
+            edit = partial(edits.send, job=job, entry=entry, jobs_end=part.log.end)
             counts = await journals.change([job.token], edit, 1 + message.entry.size // RECORD_BYTES)
         if isinstance(counts, CorgiError):
             raise counts
@@ -183,7 +189,7 @@ class Flows(Service):
             return False
         heads = await (await self._leader_of(part)).journals.heads([message.job.token])
         head = heads[message.job.token]
-        return head is not None and flows.digest_of(message.entry) in head.sent
+        return head is not None and values.has_value(head, message.entry)
 
     @handles(f.ReadFlow, permission=awaits_jobs, messaging=True)
     async def read_flow(self, client: ClientSession, message: f.ReadFlow) -> f.ReadFlowReply:
@@ -241,6 +247,15 @@ class Flows(Service):
                     edits.run_at(round_, token, offset)
 
             await journals.change([token], edit)
+
+    @asynccontextmanager
+    async def sparing(self, part: Partition, offsets: Collection[Offset], by: str) -> AsyncIterator[set[Offset]]:
+        """Implement ``endings.Sparing``. Raises CorgiError."""
+        with self._sagas.cancelling(part, offsets):
+            if self._format(part) and self.has_steps(part.log.topic):
+                yield await cancel_open_sagas((await self._leader_of(part)).journals, offsets, by)
+            else:
+                yield set()
 
     def hold_results(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
         """Lower the new start of a results topic, so that it keeps the results that have not reached their parents."""
@@ -387,6 +402,5 @@ def _public_part(entry: Entry) -> Entry:
 
 
 def _state(head: Head, first: int, entries: list[Entry]) -> f.FlowState:
-    return f.FlowState(
-        OK, "", first, tuple(entries), head.count, head.born_ms, head.run, head.forgiven, is_handled=head.is_handled
-    )
+    state = f.FlowState(OK, "", first, tuple(entries), head.count, head.born_ms, head.run, head.forgiven)
+    return replace(state, is_handled=head.is_handled, life=head.life, saga=head.saga, saga_state=head.saga_state)

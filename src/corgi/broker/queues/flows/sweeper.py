@@ -120,7 +120,7 @@ class Sweeper:
         weight = 0
         for at, token in enumerate(heads, 1):
             portion.append(token)
-            weight += min(heads[token].count, ROUND_WEIGHT) if token in over else 0
+            weight += min(max(heads[token].count, heads[token].longest), ROUND_WEIGHT) if token in over else 0
             if weight >= ROUND_WEIGHT or at == len(heads):
                 await self._journals.change(portion, partial(edit, tokens=portion), weight)
                 portion, weight = [], 0
@@ -194,7 +194,8 @@ class Sweeper:
 
 def _delete(round_: Round, token: bytes, head: Head) -> None:
     """Delete a flow. Of a long one this deletes the last entries, and the rest at the next visits."""
-    left = max(head.count - 5 * ROUND_WEIGHT, 0)
-    for number in range(left, head.count):
+    count = max(head.count, head.longest)
+    left = max(count - 5 * ROUND_WEIGHT, 0)
+    for number in range(left, count):
         round_.store(records.entry_key(token, number), None)
-    round_.put(token, replace(head, count=left) if left else None)
+    round_.put(token, replace(head, count=min(head.count, left), longest=min(head.longest, left)) if left else None)

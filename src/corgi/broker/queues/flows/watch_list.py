@@ -29,6 +29,7 @@ class WatchList:
         self.cancelling: dict[bytes, Watched] = {}
         self.woken: dict[bytes, int] = {}
         self.unread: dict[bytes, int] = {}
+        self._by_token: dict[bytes, Watched] = {}
         self._tokens: dict[int, list[bytes]] = {}  # by offset; a topic that was created again can have several
         self._blocks: dict[int, int] = {}  # a bit for each of those offsets
 
@@ -43,7 +44,7 @@ class WatchList:
             self.unread.pop(token, None)
         if new is None:
             return
-        self.buckets.setdefault(new.bucket, {})[token] = new
+        self.buckets.setdefault(new.bucket, {})[token] = self._by_token[token] = new
         if new.offset < 0:
             self.unlocated[token] = new
             return
@@ -54,10 +55,13 @@ class WatchList:
         if new.is_cancelled:
             self.cancelling[token] = new
 
+    def at(self, offset: int) -> list[tuple[bytes, Watched]]:
+        """Return the jobs at an offset, each after its token."""
+        return [(token, self._by_token[token]) for token in self._tokens.get(offset, ())]
+
     def forget(self, token: bytes) -> None:
         """Stop watching a job whose head is missing."""
-        for old in [bucket[token] for bucket in self.buckets.values() if token in bucket]:
-            self.replace(token, old, None)
+        self.replace(token, self._by_token.get(token), None)
 
     def note_woken(self, token: bytes, watched: Watched) -> None:
         """Record a wake-up, unless a later one has become due meanwhile."""
@@ -73,8 +77,7 @@ class WatchList:
     def wake_again(self, token: bytes) -> None:
         """Make the wake-up of an unread job due again."""
         del self.unread[token], self.woken[token]
-        for watched in [bucket[token] for bucket in self.buckets.values() if token in bucket]:
-            self.waking[token] = watched
+        self.waking[token] = self._by_token[token]
 
     def ended(self, settled: Settled, start: int, end: int) -> Iterator[tuple[bytes, int]]:
         """Yield the token and the offset of each job that is settled, or is outside its log."""
@@ -93,7 +96,7 @@ class WatchList:
         stored = bucket.pop(token, None)
         if not bucket:
             self.buckets.pop(old.bucket, None)
-        for index in (self.unlocated, self.waking, self.cancelling):
+        for index in (self._by_token, self.unlocated, self.waking, self.cancelling):
             index.pop(token, None)
         if stored is None or stored.offset < 0:
             return

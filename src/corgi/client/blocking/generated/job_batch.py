@@ -89,18 +89,19 @@ class JobBatch(Generic[R]):
         """
         return self._thread.iterate(self._batch.follow(timeout), 1, limits.whole_call(timeout))
 
-    def send(self, name: str, value: object) -> bool:
-        """Send a value to the job's `wait_for` with this name, before or while it waits. The first value counts.
+    def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
+        """Send a value to the job's `wait_for` or `receive` with this name, before or while it waits.
 
         Args:
-            name: The name of the wait.
+            name: The name of the wait, which returns the first value, or of the mailbox.
             value: Anything that has a JSON form of at most 512 KiB.
+            dedup_id: The job ignores the value if one of its last 1,000 has had this name and ID.
 
         Returns:
-            Whether the job has this value. False means that it was sent another one first, or that the wait or the
-            job has ended. A dead job accepts a value for the retry of its letter.
+            Whether the job has this value. False means that the wait has another one, or that the wait, the mailbox
+            or the job has ended. A job accepts any value before it waits, and a dead job for the retry of its letter.
 
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
-        return self._thread.call(lambda: self._batch.send(name, value))
+        return self._thread.call(lambda: self._batch.send(name, value, dedup_id=dedup_id))

@@ -56,26 +56,28 @@ class SubmittedJob(Generic[R]):
         """
         return self._thread.iterate(self._job.follow(timeout), 1, limits.whole_call(timeout))
 
-    def send(self, name: str, value: object) -> bool:
-        """Send a value to the job's `wait_for` with this name, before or while it waits. The first value counts.
+    def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
+        """Send a value to the job's `wait_for` or `receive` with this name, before or while it waits.
 
         Args:
-            name: The name of the wait.
+            name: The name of the wait, which returns the first value, or of the mailbox.
             value: Anything that has a JSON form of at most 512 KiB.
+            dedup_id: The job ignores the value if one of its last 1,000 has had this name and ID.
 
         Returns:
-            Whether the job has this value. False means that it was sent another one first, or that the wait or the
-            job has ended. A dead job accepts a value for the retry of its letter.
+            Whether the job has this value. False means that the wait has another one, or that the wait, the mailbox
+            or the job has ended. A job accepts any value before it waits, and a dead job for the retry of its letter.
 
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
-        return self._thread.call(lambda: self._job.send(name, value))
+        return self._thread.call(lambda: self._job.send(name, value, dedup_id=dedup_id))
 
     def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
 
         A job that is still delayed is never published, as with `mq.timers.cancel`, so no consumer group receives it.
+        A flow with an open saga first undoes that.
 
         Raises:
             CorgiError: `unknown-job` while its state is "unknown". The job is not cancelled, and may still run.

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import cast
 
+from corgi.base.flows import EntryKind, SagaState, saga_entry
 from corgi.base.job_results import FIRST_OFFSET
 from corgi.base.settlements import NO_ATTEMPTS_LEFT
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.retry_policy import Rejected, RetryPolicy
-from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.journal import Journal
+from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
 
 HANDLED = "its caller has already handled its failure, so it must not run again; drop this dead letter"
 
@@ -22,10 +24,17 @@ def needs_admission(job: Delivered[bytes], policy: RetryPolicy) -> bool:
 
 
 async def admit(updates: JournalUpdates, attempt: Attempt, job: Delivered[bytes], policy: RetryPolicy) -> None:
-    """Raise Rejected unless the job may run."""
+    """Raise Rejected unless the job may run. One with an open saga may still run to undo that."""
     message, state = cast("QueueMessage", attempt.message), await updates.head_of(job)
-    if state is not None and state.is_handled:
+    saga_state = SagaState.CLOSED if state is None else state.saga_state
+    is_handled = state is not None and state.is_handled
+    if is_handled and saga_state == SagaState.CLOSED:
         raise Rejected(HANDLED)
     message.forgiven = 0 if state is None else min(state.forgiven, job.attempt - 1)
-    if not policy.allows(job.attempt - message.forgiven):
+    is_exhausted = not policy.allows(job.attempt - message.forgiven)
+    if state is not None and saga_state == SagaState.OPEN and (is_exhausted or is_handled):
+        undoing = saga_entry(EntryKind.UNDOING, state.saga, HANDLED if is_handled else NO_ATTEMPTS_LEFT)
+        await updates.update(job, Journal(token_of_flow(job)), [undoing], life=state.life)
+        message.forgiven = job.attempt - 1
+    elif is_exhausted:
         raise Rejected(NO_ATTEMPTS_LEFT)

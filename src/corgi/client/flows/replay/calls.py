@@ -24,11 +24,35 @@ from corgi.client.results.watch import JobWatch
 RETRIED_RECHECK_MS = 600_000  # after which a caller checks a child that runs again; a reopened one may send no notice
 
 
-async def call(flow: Flow, name: str, jobs: Call, *, raises: bool) -> list[Any]:
+async def call(flow: Flow, name: str, jobs: Call, *, raises: bool, saga: int = 0) -> list[Any]:
     """Return the result or the ``JobFailed`` of each child, once all have ended."""
     with flow.operation(name, EntryKind.CALL) as operation:
+        operation.saga = saga
         await flow.load()
         return await _Calling(flow, operation, jobs).results(raises=raises)
+
+
+async def end_children(flow: Flow, name: str, jobs: Call) -> bool:
+    """Return once no child of a call runs, or can run again. Return whether any may have had an effect."""
+    journal, stored = flow.journal, flow.journal.get(EntryKind.CALL, name, flow.journal.generation_of(name))
+    if stored is None:
+        return False
+
+    def with_outcomes() -> list[tuple[Child, Entry | None]]:
+        return [(child, journal.outcome(child[2])) for child in journal.children_of(stored)]
+
+    with flow.operation(f"end of {flows.digest_of_name(name).hex()}", EntryKind.OUTCOME) as operation:
+        children, offsets = Children(flow.updates, flow.job, journal, name, jobs), None
+        others = [child for child, outcome in with_outcomes() if outcome is None or outcome.state == "dead"]
+        while others and offsets is None and (route := await children.route(creates=False)) is not None:
+            offsets = await children.submit(route, others, {}, stores=False, handles=True)
+
+        def missing() -> int:
+            known = offsets or {}
+            return sum([outcome is None and known.get(child[2]) is not None for child, outcome in with_outcomes()])
+
+        await flow.wait(operation, Wait(missing, inf, has_children=True))
+    return True
 
 
 class _Calling:
@@ -41,7 +65,7 @@ class _Calling:
 
     @cached_property
     def _children(self) -> Children:
-        return Children(self._flow.updates, self._flow.job, self._journal.token, self._name, self._call)
+        return Children(self._flow.updates, self._flow.job, self._journal, self._name, self._call)
 
     async def results(self, *, raises: bool) -> list[Any]:
         flow, journal, operation, name = self._flow, self._journal, self._operation, self._name
@@ -68,7 +92,7 @@ class _Calling:
             self._flow.refuse_if_stored(EntryKind.STEP, self._name)
         elif (first.text, first.number) != (call.topic, len(call.jobs)):
             text = f"the call {self._name!r} was stored with {first.number} jobs of {first.text}"
-            raise StepError("invalid-step", f"{text}, but now has {len(call.jobs)} of {call.topic}")
+            raise StepError.mismatch("invalid-step", f"{text}, but now has {len(call.jobs)} of {call.topic}")
 
     def _own(self, kind: EntryKind) -> Entry | None:
         return self._journal.get(kind, self._name, self._operation.generation)
@@ -91,7 +115,7 @@ class _Calling:
         if self._own(EntryKind.SUBMITTED) is not None:
             flow.spawn_active(self._submit())  # this only checks that they still exist
         else:
-            await flow.start(self._operation)
+            await flow.start_work(self._operation)
             if self._operation.generation:
                 await self._await_retried_children()
             await self._submit()

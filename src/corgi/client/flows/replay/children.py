@@ -17,6 +17,7 @@ from corgi.base.records import RecordFields, encode_batch
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
+from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.arguments import encode_fields, sorted_arguments, stored_positions
 from corgi.client.flows.replay.callers import CALLERS, callers_header, callers_of
 from corgi.client.flows.replay.errors import StepError
@@ -58,7 +59,7 @@ class Call(NamedTuple):
         if (positions := stored_positions(self.jobs, first)) is None:
             text = f"the arguments of the call {first.name!r} differ from those that its results belong to"
             hint = "compute them in a step; after a deploy, restore their fields, and retry the dead letter"
-            raise StepError("invalid-step", text, hint=hint)
+            raise StepError.mismatch("invalid-step", text, hint)
         return positions
 
 
@@ -76,12 +77,12 @@ async def report_of(watch: JobWatch, child: JobAddress) -> Report:
 class Children:
     """The requests for one call in one attempt."""
 
-    def __init__(self, updates: JournalUpdates, job: Delivered[bytes], token: bytes, name: str, call: Call) -> None:
+    def __init__(self, updates: JournalUpdates, job: Delivered[bytes], journal: Journal, name: str, call: Call) -> None:
         self._updates = updates
         self._shell = updates.shell
-        self._parent = Parent(job.topic, job.partition, token)
-        self._first_token = first_token(job, token)
-        self._callers = [*callers_of(job, token), self._parent]
+        self._parent = Parent(job.topic, job.partition, journal.token)
+        self._first_token = flows.token_of_life(first_token(job, journal.token), journal.life)
+        self._callers = [*callers_of(job, journal.token), self._parent]
         self._name = name
         self._call = call
         held = (job.header(job_results.HELD_KEYS) or b"").split()
@@ -179,7 +180,7 @@ class Children:
             for position, _, token in some:
                 key, _, _, _ = record = self._record(position, token)
                 if stores and (partition >= route.partitions or (key is not None and route.keyed[key] != partition)):
-                    raise StepError(
+                    raise StepError.mismatch(
                         "invalid-step", f"the keys of the call {self._name!r} differ from an earlier attempt's"
                     )
                 if records and (size + size_of(record) > bytes_max or len(records) == CHILDREN_PER_REQUEST):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import Code, CorgiError
 from corgi.client.consume.retry_policy import Rejected
 
 
@@ -15,7 +15,19 @@ class WaitTimeoutError(TimeoutError, FinalError):
 
 
 class StepError(CorgiError, FinalError):
-    """A step that would fail in the same way in every attempt."""
+    """A step that would fail in the same way in every attempt.
+
+    One that ``is_mismatch`` says that the function does not fit its journal. That undoes nothing, so that a bad deploy
+    can be rolled back.
+    """
+
+    is_mismatch = False
+
+    @classmethod
+    def mismatch(cls, code: Code, text: str, hint: str = "") -> StepError:
+        error = cls(code, text, hint=hint or "restore the earlier code, and retry the dead letter")
+        error.is_mismatch = True
+        return error
 
     @classmethod
     def of(cls, error: CorgiError) -> StepError:

@@ -15,14 +15,14 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
-from corgi.base import flows
+from corgi.base import flows, levels
 from corgi.base.errors import CorgiError
 from corgi.base.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.flows.replay.branches import Branch, Branches, outside_branches
-from corgi.client.flows.replay.errors import StepError, as_final
+from corgi.client.flows.replay.errors import StepError, as_final, leaves
 from corgi.client.flows.replay.idleness import Idleness
 from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
@@ -40,7 +40,12 @@ _MISUSES = ("invalid-argument", "codec", "record-too-large")
 
 @dataclass(slots=True)
 class Operation:
-    """One use of a name. ``generation`` is its try, or -1 until that is known. ``first`` follows earlier uses."""
+    """One use of a name. ``generation`` is its try, or -1 until that is known. ``first`` follows earlier uses.
+
+    Attributes:
+        state: That of the entries which end it without a value.
+        saga: The number of the saga whose action it is, or 0.
+    """
 
     name: str
     kind: EntryKind
@@ -50,17 +55,14 @@ class Operation:
     first: int = 0
     generation: int = -1
     setback: Setback | None = None
+    state: str = ""
+    saga: int = 0
 
     def __enter__(self) -> Operation:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.end(self, error)
-
-    @property
-    def state(self) -> str:
-        """That of the entries which end it without a value."""
-        return flows.OF_WAIT if self.kind == EntryKind.WAIT else ""
 
 
 class Flow:
@@ -71,6 +73,10 @@ class Flow:
         hides_errors: Whether the function may take that interruption for a failure, so that its errors do not count.
         loaded_end: The position of the last operation that earlier attempts have stored.
         has_unstored_facts: Whether the function has seen something that the journal cannot have.
+        failure: The error with which the attempt fails, whatever the function does after ``abandon``.
+        life: That of the function's argument.
+        received: The name and the number of each sent value that the function has had.
+        patches: The number of its operations of that kind, like ``sagas``.
     """
 
     def __init__(
@@ -88,10 +94,14 @@ class Flow:
         self.hides_errors = False
         self.loaded_end = -1
         self.has_unstored_facts = False
+        self.failure: Exception | None = None
+        self.life: int | None = 0
+        self.received: set[tuple[str, int]] = set()
+        self.patches = self.sagas = 0
+        self.branches = branches
         self._loop = updates.shell.loop
         self._runner = runner
         self._attempt = attempt
-        self._branches = branches
         self._task = task
         self._idleness = Idleness(self, updates, runner, attempt)
         self.turns = Turns(self._loop, branches, self.journal, self._is_reached, self._idleness)
@@ -99,8 +109,8 @@ class Flow:
         self._listed: dict[str, Entry] | None = None  # what a retried dead letter repeats, once the journal is read
         self._latest: dict[str, Operation] = {}  # by name
         self._unreceived: dict[str, Operation] = {}
-        self._running = 0
-        self._drained: asyncio.Future[None] | None = None
+        self._running: dict[int, Branch] = {}  # by the ``id`` of each operation
+        self._ended_one: asyncio.Future[None] | None = None
         self._passing: asyncio.Task[None] | None = None
         self._noting: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -119,11 +129,11 @@ class Flow:
 
     def operation(self, name: str, kind: EntryKind) -> Operation:
         """Begin an operation, for a ``with`` block."""
-        if self._is_over():
+        if self.is_over() or self.turns.is_stopped(self.branches.current()):
             raise asyncio.CancelledError
         operation = self._new_operation(name, kind)
         operation.branch.in_operation = True
-        self._running += 1
+        self._running[id(operation)] = operation.branch
         self.turns.active += 1
         if passed := self._setbacks.passed_by(operation.branch, name):
             self._pass(passed)
@@ -131,7 +141,7 @@ class Flow:
 
     def _end_operation(self, operation: Operation, error: BaseException | None) -> None:
         try:
-            if error is None:
+            if error is None or self.turns.is_stopped(operation.branch):
                 self._unreceived.pop(operation.name, None)
             elif isinstance(error, asyncio.CancelledError):
                 self._cancelled(operation)
@@ -139,13 +149,13 @@ class Flow:
                 raise self._refusal(operation, error) from error.__cause__
         finally:
             operation.branch.in_operation = False
-            self._running -= 1
+            del self._running[id(operation)]
             self.turns.active -= 1
             self.turns.changed()
             if self._attempt.is_lent and not self.turns.has_parked:  # its last wait was cancelled
                 self._idleness.has_slot()
-            if self._drained is not None and not (self._running or self._drained.done()):
-                self._drained.set_result(None)
+            if self._ended_one is not None and not self._ended_one.done():
+                self._ended_one.set_result(None)
 
     async def load(self) -> None:
         """Read the journal, unless that is done."""
@@ -155,12 +165,23 @@ class Flow:
             journal = self.journal
             self._listed = {name: entry for name, entry in journal.last_failures.items() if entry.number < journal.run}
             self.loaded_end = journal.own[-1][0] if journal.own else -1
+            if self.life not in (None, journal.life):
+                text = "the job has continued as new, but its function lacks continues=True"
+                self.refuse_replay(StepError.mismatch("invalid-step", text))
+                raise asyncio.CancelledError
+            self.life = journal.life
+
+    async def load_decisions(self, feature: str) -> None:
+        """Like ``load``, for an operation that only a cluster of the newest level supports."""
+        await self.load()
+        if not self.journal.format:
+            raise levels.not_active(feature, levels.FLOW_DECISIONS)
 
     async def load_outside(self) -> None:
         """Like ``load``, for a branch that is in no operation."""
         if not self.is_loaded:
             await asyncio.shield(self.spawn(self.load()))
-        if self._is_over():
+        if self.is_over():
             raise asyncio.CancelledError
 
     def generation_of(self, name: str, has_failed: Callable[[int], bool]) -> int:
@@ -180,6 +201,24 @@ class Flow:
         """Return when an operation may have an effect. What the function has gone past is stored by then."""
         await self.facts_stored()
         await self.turns.start(operation.branch, due_ms)
+
+    async def start_work(self, operation: Operation) -> None:
+        """Like ``start``, for a step or a call. The action of a saga is stored as begun first."""
+        await self.start(operation)
+        if operation.saga and self.journal.get(EntryKind.ACTION, operation.name) is None:
+            await self.update(Entry(EntryKind.ACTION, operation.name, None, operation.saga))
+            await self.start(operation)
+
+    async def drained(self, is_awaited: Callable[[Branch], bool]) -> None:
+        """Return when none of these branches is in an operation."""
+        while any(map(is_awaited, self._running.values())):
+            if self._ended_one is None or self._ended_one.done():
+                self._ended_one = self._loop.create_future()
+            await asyncio.shield(self._ended_one)
+
+    def has_reached_all(self) -> bool:
+        """Return whether the function has begun every operation in the journal."""
+        return all(self._is_reached(entry) for _, entry in self.journal.own)
 
     async def begin(self, operation: Operation, new: Callable[[], Entry]) -> Entry:
         """Return the entry with which a try begins. ``new`` makes it if there is none."""
@@ -226,7 +265,7 @@ class Flow:
         """A deploy that turns a step into a call, or the reverse, would repeat its work."""
         if self.journal.get(kind, name) is not None:
             hint = "a step cannot become a call, nor the reverse; restore it, and retry the dead letter"
-            raise StepError("invalid-step", f"{name!r} was stored as a {kind.name.lower()}", hint=hint)
+            raise StepError.mismatch("invalid-step", f"{name!r} was stored as a {kind.name.lower()}", hint)
 
     def check_limit(self, name: str, count: int) -> None:
         if not self.journal.has_step(name) and max(self.journal.steps + count, len(self._latest)) > flows.STEPS_MAX:
@@ -238,7 +277,8 @@ class Flow:
         with as_final:
             earlier = self._latest.get(step_name(name))
         use = 0 if earlier is None else earlier.use + 1
-        operation = Operation(name, kind, self._branches.current(), use, self._end_operation)
+        operation = Operation(name, kind, self.branches.current(), use, self._end_operation)
+        operation.state = flows.OF_WAIT if kind == EntryKind.WAIT else ""
         if earlier is not None:
             setback = earlier.setback
             is_failed_step = setback is not None and setback.fact is not None and earlier.kind == EntryKind.STEP
@@ -262,7 +302,7 @@ class Flow:
             return self.journal.get(EntryKind.PASSED, entry.name, operation.generation) is None
         return operation.generation >= entry.generation
 
-    def _is_over(self) -> bool:
+    def is_over(self) -> bool:
         return self.turns.is_closed or self.interruption is not None or self._runner.is_interrupted(self._attempt)
 
     # Setbacks
@@ -274,7 +314,7 @@ class Flow:
         return setback
 
     def _cancelled(self, operation: Operation) -> None:
-        if not self._is_over():
+        if not self.is_over():
             name, use = operation.name, operation.use
             self._add_setback(
                 operation, Entry(EntryKind.CANCELLED, name, None, Cancellation.PASSED, "", use, operation.state)
@@ -299,7 +339,7 @@ class Flow:
         self._noting = None
         facts = [cast("Entry", one.fact) for one in self._setbacks.cancellations()]
         new = [fact for fact in facts if not self._is_noted(fact)]
-        if new and not self._is_over():
+        if new and not self.is_over():
             self._store_later([replace(fact, number=Cancellation.SEEN) for fact in new], [])
 
     def _is_noted(self, cancellation: Entry) -> bool:
@@ -336,7 +376,9 @@ class Flow:
         """Append entries, and read those of others."""
         known = self.journal.count
         try:
-            await self.updates.update(self.job, self.journal, entries, awaits)
+            await self.updates.update(
+                self.job, self.journal, entries, awaits, self.journal.life if self.is_loaded else -1
+            )
         except CorgiError as error:
             if error.code in ("too-many-steps", "record-lost"):
                 raise StepError.of(error) from None
@@ -390,6 +432,20 @@ class Flow:
             self._task.cancel()
         self.turns.close()
 
+    def abandon(self, error: Exception) -> None:
+        """Fail the attempt with an error that has not left the function, which must not catch it."""
+        if not self.is_over():
+            self.failure = error
+            if self._task is not None and self._task is not asyncio.current_task():
+                self._task.cancel()
+            self.turns.close()
+
+    def is_final(self, error: Exception) -> bool:
+        return self._setbacks.is_final(error)
+
+    def make_final(self, error: Exception) -> None:
+        self._setbacks.final += leaves(error)
+
     def refuse_replay(self, error: StepError) -> None:
         """End the attempt with an error that the function cannot catch. Any thread may call this."""
         self.interruption = self.interruption or error
@@ -398,15 +454,15 @@ class Flow:
 
     async def returned(self) -> None:
         """Keep the failed children of a function that has returned from running again."""
+        if self.is_loaded and self.journal.has_open_saga:
+            raise StepError.mismatch("invalid-step", "the function has ended without reaching the end of its saga")
         self._pass(self._setbacks.passed_by_ending([]))
         await self.facts_stored()
 
     async def failed(self, error: Exception, *, is_last: Callable[[], bool]) -> bool:
         """Let the running steps finish, and store what a retry repeats. Return whether the error is final."""
         self.turns.close()
-        if self._running:
-            self._drained = self._loop.create_future()
-            await self._drained
+        await self.drained(lambda _: True)
         is_final = self._setbacks.is_final(error)
         if self.is_loaded:
             repeated = self._setbacks.repeated_after(error)
@@ -437,8 +493,8 @@ class Flow:
         self.turns.close()
         self._idleness.close()
         self._setbacks.clear()
-        self._branches.close()
-        self._task = None
+        self.branches.close()
+        self._task = self.failure = self.turns.stopper = None
         self._latest, self._unreceived = {}, {}
         if self._noting is not None:
             self._noting.cancel()
@@ -463,4 +519,4 @@ def stored_value(decode: Callable[[bytes], T], entry: Entry, name: str) -> T:
 
 def unfit(name: str, error: CorgiError) -> StepError:
     text = f"the stored value of {name!r} does not fit its type: {error.message}"
-    return StepError("codec", text, hint="make the type accept it, and retry the dead letter")
+    return StepError.mismatch("codec", text, "make the type accept it, and retry the dead letter")

@@ -49,6 +49,7 @@ class _Update(NamedTuple):
     job: Delivered[bytes]
     entries: Sequence[Entry]
     awaits: int
+    life: int
     done: asyncio.Future[None]
 
 
@@ -102,7 +103,7 @@ class JournalUpdates:
             self.journal_of(next(iter(self._kept)))
 
     def update(
-        self, job: Delivered[bytes], journal: Journal, entries: Sequence[Entry], awaits: int = 0
+        self, job: Delivered[bytes], journal: Journal, entries: Sequence[Entry], awaits: int = 0, life: int = -1
     ) -> asyncio.Future[None]:
         """Append entries, and read those of others. It outlasts outages, so that a finished step need not run again."""
         place = job.topic, job.partition
@@ -110,7 +111,7 @@ class JournalUpdates:
             self._queues[place] = deque()
             self._senders.add(sender := self.shell.loop.create_task(self._send_all(place)))
             sender.add_done_callback(self._senders.discard)
-        self._queues[place].append(_Update(journal, job, entries, awaits, self.shell.loop.create_future()))
+        self._queues[place].append(_Update(journal, job, entries, awaits, life, self.shell.loop.create_future()))
         return self._queues[place][-1].done
 
     async def head_of(self, job: Delivered[bytes]) -> FlowState | None:
@@ -209,13 +210,13 @@ def _request_of(journal: Journal, updates: Sequence[_Update]) -> FlowUpdate:
     last = updates[-1]
     offset, awaits = Offset(last.job.offset), min([one.awaits for one in updates if one.awaits], default=0)
     known = journal.count, journal.born_ms
-    return FlowUpdate(journal.token, offset, *known, entries, awaits, last.job.attempt, FORMAT)
+    return FlowUpdate(journal.token, offset, *known, entries, awaits, last.job.attempt, FORMAT, last.life)
 
 
 def _read(journal: Journal, state: FlowState, sent: Sequence[Entry]) -> bool:
     """Add a reply's entries to their journal, and return whether that is complete."""
     if state.first != journal.count or state.born_ms != journal.born_ms:
-        journal.restart(state.born_ms)
+        journal.restart(state.born_ms, state.life)
     journal.run, journal.forgiven, journal.format = state.run, state.forgiven, state.format
     entries = list(state.entries)
     is_complete = state.first + len(entries) >= state.count

@@ -47,7 +47,9 @@ async def _stored_winner(flow: Flow, name: str, branches: Mapping[str, object]) 
     winner: str | None = None if stored is None else stored_value(_text().decode, stored, name)
     if winner is not None and winner not in branches:
         hint = "restore that branch, and retry the dead letter"
-        raise StepError("invalid-step", f"the race {name!r} was won by {winner!r}, which it no longer has", hint=hint)
+        raise StepError.mismatch(
+            "invalid-step", f"the race {name!r} was won by {winner!r}, which it no longer has", hint
+        )
     return winner
 
 

@@ -61,10 +61,12 @@ class Setbacks:
 
     Attributes:
         latest: The failure that the latest turn has handed out, if it was one.
+        final: The errors after which a saga was undone.
     """
 
     def __init__(self) -> None:
         self.latest: Setback | None = None
+        self.final: list[BaseException] = []
         self._operations = 0
         self._all: list[Setback] = []
         self._open: dict[str, Setback] = {}  # by name, those that the function has not gone past
@@ -151,7 +153,9 @@ class Setbacks:
 
     def is_final(self, error: BaseException) -> bool:
         """Return whether another attempt would only fail in the same way."""
-        final = {id(one.error) for one in self._all if one.is_final and one.error is not None}
+        final = {id(one.error) for one in self._all if one.is_final and one.error is not None} | set(
+            map(id, self.final)
+        )
         past = {id(one.error) for one in self._all if one.is_past and one.error is not None}
         return all(
             isinstance(one, FinalError) or id(one) in final or any(id(cause) in past for cause in _causes(one, set()))
@@ -162,6 +166,8 @@ class Setbacks:
         """Return why no retry helps against an error, if that is because the function has gone past its cause."""
         behind = {id(one) for one in _causes(error, set())}
         past = next((one for one in self._all if one.is_past and id(one.error) in behind), None)
+        if any(id(one) in behind for one in self.final):
+            return " (its saga was undone)"
         if past is None:
             return ""
         remedy = "; to try it again first, give it attempts=" if past.kind == EntryKind.STEP else ""
@@ -171,7 +177,7 @@ class Setbacks:
         """Free the exceptions, whose tracebacks refer to the function's frames."""
         for setback in self._all:
             setback.error = setback.seal = setback.carrier = None
-        self._seen_by, self._unretrieved = {}, []
+        self._seen_by, self._unretrieved, self.final = {}, [], []
 
     def _pass(self, setbacks: list[Setback]) -> list[Setback]:
         passed = [one for one in dict.fromkeys(setbacks) if not one.is_past]

@@ -8,6 +8,7 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, TypeVar, cast
 
+from corgi.base.flows import EntryKind
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.consume.leases.held_messages import QueueMessage
@@ -16,8 +17,11 @@ from corgi.client.flows.replay.branches import Branches, Watched, watch_tasks
 from corgi.client.flows.replay.errors import FinalError, Interrupted, StepError, leaves
 from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.lives import Continuing, argument_in, begin_next_life
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.threads import Threads
+from corgi.client.flows.replay.waits import Mailbox
+from corgi.client.messages import Message
 
 T = TypeVar("T")
 
@@ -41,6 +45,7 @@ class Steps:
         self.hooks = worker.hooks
         self.branches = Branches()
         self.threads = Threads(self.loop, self.branches, self._met_foreign_thread)
+        self.mailboxes: dict[str, Mailbox] = {}
         self._worker = worker
         self._attempt = attempt
         self._message = cast("QueueMessage", attempt.message)
@@ -63,6 +68,13 @@ class Steps:
                 Worker.on_flow(self._flow)
         return self._flow
 
+    async def latest_argument(self) -> Message[bytes] | None:
+        """Return the argument with which the job has continued as new, if it has."""
+        flow = self.flow()
+        flow.life = None
+        await flow.load()
+        return argument_in(flow.journal)
+
     def as_root(self, function: Awaitable[T]) -> Awaitable[T]:
         """Return the call of a coroutine function as the first branch."""
         watch_tasks(self.loop)
@@ -77,7 +89,19 @@ class Steps:
     async def wait_for_threads(self) -> None:
         """Keep a cancelled job's key until its plain steps have returned, unless a timeout or a stop comes too."""
         if not (self._in_thread or self._worker.runner.is_abandoned(self._attempt)):
-            await asyncio.gather(*map(asyncio.wrap_future, self._in_threads.copy()), return_exceptions=True)
+            await self.threads_returned()
+
+    async def threads_returned(self) -> None:
+        await asyncio.gather(*map(asyncio.wrap_future, self._in_threads.copy()), return_exceptions=True)
+
+    def is_last(self) -> bool:
+        """Return whether the job has no attempt left after this one."""
+        self._note_forgiven()
+        return not self._policy.allows(self._message.attempt - self._message.forgiven + 1)
+
+    @property
+    def life(self) -> int:
+        return 0 if self._flow is None else self._flow.life or 0
 
     @property
     def is_waiting(self) -> bool:
@@ -87,10 +111,13 @@ class Steps:
         """Return the function's value. Raise the flow's interruption, even if the function has caught that."""
         try:
             returned = await self._outcome(function)
+            if (flow := self._flow) is not None and isinstance(flow.interruption, Continuing):
+                await begin_next_life(flow, flow.interruption.job)
         finally:
             self._has_ended = True
             if (flow := self._flow) is not None:
-                self._note_forgiven(flow)
+                if self.is_last() and _owes_undoing(flow):
+                    self._message.forgiven += 1  # the admission of one more attempt begins the undoing
                 flow.end(is_postponed=self.is_waiting)
         if flow is None or flow.interruption is None:
             return returned
@@ -100,7 +127,7 @@ class Steps:
 
     async def _outcome(self, function: Awaitable[object]) -> object:
         try:
-            returned = await function
+            returned = await self._unless_abandoned(function)
             if self._flow is not None and self._flow.interruption is None:
                 await self._flow.returned()
         except BaseException as error:
@@ -113,18 +140,20 @@ class Steps:
             raise
         return returned
 
+    async def _unless_abandoned(self, function: Awaitable[object]) -> object:
+        try:
+            return await function
+        finally:
+            if self._flow is not None and self._flow.failure is not None:
+                raise self._flow.failure
+
     async def _is_final(self, error: Exception) -> bool:
         if (flow := self._flow) is None:
             return all(isinstance(one, StepError) for one in leaves(error))  # the first step was refused
+        return await flow.failed(error, is_last=self.is_last)
 
-        def is_last() -> bool:
-            self._note_forgiven(flow)
-            return not self._policy.allows(self._message.attempt - self._message.forgiven + 1)
-
-        return await flow.failed(error, is_last=is_last)
-
-    def _note_forgiven(self, flow: Flow) -> None:
-        if flow.is_loaded:
+    def _note_forgiven(self) -> None:
+        if (flow := self._flow) is not None and flow.is_loaded:
             self._message.forgiven = min(flow.journal.forgiven, self._message.attempt - 1)
 
     def _met_foreign_thread(self) -> None:
@@ -136,6 +165,11 @@ class Steps:
         flow.interruption = Waiting(0)
         if self._has_ended:
             flow.updates.wake_soon(flow.job)
+
+
+def _owes_undoing(flow: Flow) -> bool:
+    journal = flow.journal
+    return flow.is_loaded and journal.has_open_saga and not journal.of_saga(EntryKind.UNDOING, journal.saga)
 
 
 def _follows_interruption(flow: Flow, error: BaseException) -> bool:

@@ -51,9 +51,10 @@ NO_OPTIONS = StepOptions()
 
 
 async def step(
-    flow: Flow, name: str, type_: ValueType, work: Callable[[], Awaitable[Any]], options: StepOptions
+    flow: Flow, name: str, type_: ValueType, work: Callable[[], Awaitable[Any]], options: StepOptions, saga: int = 0
 ) -> Any:
     with flow.operation(name, EntryKind.STEP) as operation:
+        operation.saga = saga
         if not flow.is_loaded:
             await flow.load()
         if (stored := flow.journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
@@ -116,7 +117,7 @@ class Tries:
         flow.check_limit(name, 1)
         is_plain = self._options is NO_OPTIONS
         policy, timeout_s = (None, None) if is_plain else self._options.validated(flow.updates.shell.chance)
-        await flow.start(self._operation)
+        await flow.start_work(self._operation)
         if self._journal.count != known and (self._journal.get(EntryKind.STEP, name) or self._failure()):
             return
         clock = flow.updates.shell.loop.time
@@ -180,5 +181,5 @@ class Tries:
     def _refuse(self, subject: str) -> NoReturn:
         text = f"the step {self._name!r} has failed in an earlier attempt, and a replay lacks {subject}"
         hint = "catch that error inside the step, and return what the flow needs, or raise an error of your own"
-        self._flow.refuse_replay(error := StepError("invalid-step", text, hint=hint))
+        self._flow.refuse_replay(error := StepError.mismatch("invalid-step", text, hint))
         raise error

@@ -7,8 +7,9 @@ An outcome's *position* is that of its last entry in the journal. The first run 
 3. New work waits until no outcome is left to hand out, and the function has reached every stored operation.
 4. A stored operation is passed over if no branch can reach it, as after a deploy that has removed it.
 5. A timeout stands still while its branch is held back by this order.
+6. A saga's stop is like an outcome, but it also waits for the running steps. New work waits for it.
 
-Threads get no order.
+Threads get no order, except that they do not pass a stop.
 """
 
 from __future__ import annotations
@@ -53,6 +54,21 @@ class Idleness(Protocol):
         """Return whether the attempt may work. If not, ``Turns.changed`` is called once it may."""
 
 
+class Stopper(Protocol):
+    """An open saga."""
+
+    def stop_position(self) -> int | None:
+        """Return the position of a stop that the function has not had."""
+
+    def reaches_to(self) -> int:
+        """Return the position before which all operations were begun without knowledge of that stop."""
+
+    def stop(self) -> None: ...
+
+    def stops(self, branch: Branch) -> bool:
+        """Return whether a branch may take no further step."""
+
+
 class Turns:
     """Each method that waits parks its branch.
 
@@ -76,6 +92,7 @@ class Turns:
         self.waits: dict[Future, Wait] = {}
         self.last_waits: tuple[Wait, ...] = ()
         self.is_closed = False
+        self.stopper: Stopper | None = None
         self._loop = loop
         self._branches = branches
         self._journal = journal
@@ -103,13 +120,13 @@ class Turns:
     async def receive(self, branch: Branch, position: float, due_ms: float = 0) -> None:
         """Return when the outcome at this position is next. Sleeps with the same one end in their order."""
         if not self.may_continue(branch):
-            position = -1 if branch.is_thread else position  # it waits only for the attempt's slot
+            position = -1 if branch.is_thread and position < self._stop() else position  # it waits only for a slot
             heappush(self._outcomes, ((position, due_ms), next(self._numbers), future := self._loop.create_future()))
             await self._park(branch, future)
 
     async def start(self, branch: Branch, due_ms: float = inf) -> None:
         """Return when new work may start. Timers that are due together start in their order."""
-        if branch.is_thread:
+        if branch.is_thread and self._stop() == inf:
             await self.receive(branch, -1)
         elif not self.may_continue(branch):
             self._starts.append((due_ms, next(self._numbers), future := self._loop.create_future()))
@@ -156,16 +173,29 @@ class Turns:
 
     def may_continue(self, branch: Branch) -> bool:
         """Return whether a branch needs no turn, because it is a thread or has nothing beside it."""
-        if self.is_closed:
+        if self.is_closed or self.is_stopped(branch):
             raise asyncio.CancelledError
+        if self.stopper is not None and self._stop() < inf:
+            return False
         is_alone = len(self._branches.live) <= 1 and self.active == 1 and not self._parked
         return (is_alone or branch.is_thread) and self._idleness.has_slot()
+
+    def is_stopped(self, branch: Branch) -> bool:
+        return self.stopper is not None and self.stopper.stops(branch)
+
+    def cancel_stopped(self) -> None:
+        for future in [future for future, branch in self._parked.items() if self.is_stopped(branch)]:
+            future.cancel()
+
+    def _stop(self) -> float:
+        position = None if self.stopper is None else self.stopper.stop_position()
+        return inf if position is None else position
 
     async def _park(self, branch: Branch, future: Future) -> None:
         self._parked[future] = branch
         branch.is_parked = True
         self.active -= 1
-        if self.is_closed:
+        if self.is_closed or self.is_stopped(branch):
             future.cancel()
         self.changed()
         try:
@@ -205,8 +235,11 @@ class Turns:
             heappop(self._outcomes)
         if not self._outcomes:
             self._starts = [start for start in self._starts if not start[2].done()]
-        can_be_held = self._outcomes or self._starts or self._cancelled_before
-        while can_be_held and (unreached := self._first_unreached()) and self._is_held_up_at(unreached[0]):
+        position, stop = self._outcomes[0][0][0] if self._outcomes else inf, self._stop()
+        stopper = self.stopper if stop < inf and stop <= position else None
+        position = position if stopper is None else stopper.reaches_to()
+        can_be_held = self._outcomes or self._starts or self._cancelled_before or stopper
+        while can_be_held and (unreached := self._first_unreached()) and unreached[0] < position:
             if not self._passes_over(unreached[1]):
                 self._pause_timeouts()
                 if not self.active:
@@ -214,7 +247,10 @@ class Turns:
                 return
             self._reached += 1
         self._end_patience()
-        if self._outcomes or self._starts:
+        if stopper is not None:
+            if not self.active and self._idleness.has_slot():
+                stopper.stop()
+        elif self._outcomes or self._starts:
             if self._idleness.has_slot():
                 self._continue()
         elif self._parked and not self.active:
@@ -241,9 +277,6 @@ class Turns:
         while self._reached < len(own) and self._is_reached(own[self._reached][1]):
             self._reached += 1
         return own[self._reached] if self._reached < len(own) else None
-
-    def _is_held_up_at(self, position: int) -> bool:
-        return not self._outcomes or self._outcomes[0][0][0] > position
 
     def _passes_over(self, entry: Entry) -> bool:
         """Return whether no branch will reach an entry. A lock may be held by one whose new work waits."""

@@ -1,16 +1,15 @@
-"""The operations ``sleep`` and ``wait_for``. Each takes its duration as a function, which only its first run calls."""
+"""The operations that wait. Each takes its duration as a function, which only its first run calls."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from math import inf
+from math import ceil, inf
 from typing import Any, cast
 
 from corgi.base import flows
 from corgi.base.errors import CorgiError
 from corgi.base.flows import BY_TIME, Entry, EntryKind
-from corgi.client.flows.replay.errors import WaitTimeoutError
+from corgi.client.flows.replay.errors import StepError, WaitTimeoutError
 from corgi.client.flows.replay.flow import Flow, Operation, decoded, unfit
 from corgi.client.flows.replay.turns import Wait
 from corgi.client.value_types import ValueType
@@ -36,46 +35,138 @@ async def sleep(flow: Flow, name: str, duration_ms: Callable[[], int]) -> None:
 
 
 async def wait_for(flow: Flow, name: str, type_: ValueType, timeout_ms: Callable[[], int]) -> Any:
-    """The order and the times of the entries decide between a value and the timeout, so that all attempts agree."""
+    """Return the first value with this name."""
     with flow.operation(name, EntryKind.WAIT) as operation:
+        waiting = _Waiting(flow, operation, "", 0)
+        if (received := await waiting.outcome(type_, timeout_ms)) is not None:
+            return received[1]
+        error = WaitTimeoutError(f"no value for {name!r} was sent within {waiting.begun.number / 1000:g} s")
+        flow.fail(operation, error)
+        raise error
+
+
+class Mailbox:
+    """The values of one name in one attempt. Each wait is an operation of its own, so a replay repeats them all."""
+
+    def __init__(self, flow: Flow, name: str) -> None:
+        self._flow = flow
+        self._name = name
+        self._openings = self._waits = self._next = 0
+        self._is_awaited = False
+
+    async def open(self, until_ms: Callable[[], int]) -> Entry:
+        """Tell the leader until when it may accept values."""
+        flow, name, number = self._flow, self._name, self._openings
+        self._openings += 1
+        with flow.operation(f"{name} opening {number}", EntryKind.MAILBOX) as operation:
+            await flow.load_decisions("a mailbox")
+            operation.generation = 0
+            if flow.journal.get(EntryKind.MAILBOX, name, number) is None:
+                entry = Entry(EntryKind.MAILBOX, name, None, until_ms(), generation=number)
+                await flow.start(operation)
+                await flow.update(entry)
+            return cast("Entry", flow.journal.get(EntryKind.MAILBOX, name, number))
+
+    async def receive(self, opening: Entry, type_: ValueType, timeout_ms: Callable[[], int]) -> tuple[Any] | None:
+        """Return the next value, or None after the timeout or the mailbox's deadline."""
+        flow, number = self._flow, self._waits
+
+        def limit_ms() -> int:
+            left_ms = max(_due_ms(opening) - flow.updates.now_ms(), 0)
+            limit_ms = min(left_ms, inf if (idle_ms := timeout_ms()) < 0 else idle_ms)
+            return -1 if limit_ms == inf else ceil(limit_ms)
+
+        if self._is_awaited:
+            raise StepError("invalid-step", f"two branches receive {self._name!r} at once", hint="receive it in one")
+        self._waits, self._is_awaited = number + 1, True
+        try:
+            with flow.operation(f"{self._name} #{number + 1}", EntryKind.WAIT) as operation:
+                operation.state = ""
+                received = await _Waiting(flow, operation, self._name, self._next).outcome(type_, limit_ms)
+        finally:
+            self._is_awaited = False
+        if received is None:
+            return None
+        self._next = received[0] + 1
+        return (received[1],)
+
+
+class _Waiting:
+    """One wait for the first value from the number ``first`` on. ``mailbox`` is "" if it has the value's name.
+
+    The order and the times of the entries decide between a value and the timeout, so that all attempts agree.
+    """
+
+    begun: Entry
+
+    def __init__(self, flow: Flow, operation: Operation, mailbox: str, first: int) -> None:
+        self._flow = flow
+        self._journal = flow.journal
+        self._operation = operation
+        self._mailbox = mailbox
+        self._box = mailbox or operation.name
+        self._first = first
+
+    async def outcome(self, type_: ValueType, timeout_ms: Callable[[], int]) -> tuple[int, Any] | None:
+        """Return the value's number and the value, or None after the timeout."""
+        flow, journal, operation, box = self._flow, self._journal, self._operation, self._box
         await flow.load()
-        journal, generation = flow.journal, flow.generation_of(name, partial(_has_timed_out, flow, name))
+        name, generation = operation.name, flow.generation_of(operation.name, self._has_timed_out)
         await flow.reach(operation, generation)
-        begun = await flow.begin(operation, lambda: Entry(EntryKind.WAIT, name, None, timeout_ms(), "", generation))
+        self.begun = await flow.begin(
+            operation, lambda: Entry(EntryKind.WAIT, name, None, timeout_ms(), self._mailbox, generation)
+        )
         while True:
-            sent = await _await_ending(flow, operation, begun)
-            ending = begun, sent, journal.get(EntryKind.ELAPSED, name, generation), journal.last_set_aside(name)
-            position = max([journal.position(entry) for entry in ending if entry is not None])
+            await self._await_ending()
+            number, _ = journal.next_value(box, self._first)
+            sent = journal.received(self.begun, number)
+            position = self._position(number, sent)
             if sent is None:
                 await flow.receive(operation, position)
-                error = WaitTimeoutError(f"no value for {name!r} was sent within {begun.number / 1000:g} s")
-                flow.fail(operation, error)
-                raise error
+                return None
             try:
                 value = decoded(type_.decode, sent)
             except CorgiError as misfit:
                 if position < flow.loaded_end or not journal.format:  # the function may have had this value
-                    raise unfit(name, misfit) from misfit.__cause__
-                text, number = misfit.message[: flows.TEXT_CHARACTERS_MAX], journal.count_set_aside(name)
-                await flow.update(Entry(EntryKind.SET_ASIDE, name, flows.digest_of(sent), 0, text, number))
+                    raise unfit(box, misfit) from misfit.__cause__
+                text = misfit.message[: flows.TEXT_CHARACTERS_MAX]
+                await flow.update(Entry(EntryKind.SET_ASIDE, box, flows.digest_of(sent), 0, text, number))
             else:
                 await flow.receive(operation, position)
-                return value
+                flow.received.add((box, number))
+                return number, value
 
+    def _position(self, number: int, sent: Entry | None) -> int:
+        set_aside = self._journal.get(EntryKind.SET_ASIDE, self._box, number - 1) if number > self._first else None
+        if sent is None and self._journal.position(set_aside) > self._journal.position(self._elapsed(self.begun)):
+            set_aside = None if self._mailbox else set_aside  # a later wait has examined that value
+        ending = self.begun, sent, self._elapsed(self.begun), set_aside
+        return max([self._journal.position(entry) for entry in ending if entry is not None])
 
-async def _await_ending(flow: Flow, operation: Operation, begun: Entry) -> Entry | None:
-    """Return the value that has come in time, or None once the timeout is stored."""
-    journal, name, generation = flow.journal, operation.name, operation.generation
+    def _elapsed(self, begun: Entry) -> Entry | None:
+        return self._journal.get(EntryKind.ELAPSED, begun.name, begun.generation)
 
-    def missing() -> int:
-        return int(not (journal.value(name) or journal.get(EntryKind.ELAPSED, name, generation)))
+    def _received(self, begun: Entry) -> Entry | None:
+        return self._journal.received(begun, self._journal.next_value(self._box, self._first)[0])
 
-    if missing() and journal.format and (operation.use or name in journal.closed_waits):
-        flow.spawn_active(_reopen(flow, begun))
-    await flow.wait(operation, Wait(missing, _due_ms(begun)))
-    if not (journal.received(name, generation) or journal.get(EntryKind.ELAPSED, name, generation)):
-        await _elapse(flow, operation, begun)
-    return journal.received(name, generation)
+    async def _await_ending(self) -> None:
+        """Return once a value has come in time, or the timeout is stored."""
+        flow, journal, operation, begun = self._flow, self._journal, self._operation, self.begun
+
+        def missing() -> int:
+            return int(not (journal.next_value(self._box, self._first)[1] or self._elapsed(begun)))
+
+        if missing() and journal.format and not self._mailbox and (operation.use or begun.name in journal.closed_waits):
+            flow.spawn_active(_reopen(flow, begun))
+        await flow.wait(operation, Wait(missing, _due_ms(begun)))
+        if not (self._received(begun) or self._elapsed(begun)):
+            await _elapse(flow, operation, begun)
+
+    def _has_timed_out(self, generation: int) -> bool:
+        begun = self._journal.get(EntryKind.WAIT, self._operation.name, generation)
+        if begun is None or self._received(begun) is not None:
+            return False
+        return _due_ms(begun) <= self._flow.updates.now_ms() or self._elapsed(begun) is not None
 
 
 async def _reopen(flow: Flow, begun: Entry) -> None:
@@ -89,13 +180,6 @@ async def _reopen(flow: Flow, begun: Entry) -> None:
 async def _elapse(flow: Flow, operation: Operation, begun: Entry) -> None:
     await flow.start(operation, _due_ms(begun))
     await flow.update(Entry(EntryKind.ELAPSED, operation.name, generation=operation.generation))
-
-
-def _has_timed_out(flow: Flow, name: str, generation: int) -> bool:
-    begun = flow.journal.get(EntryKind.WAIT, name, generation)
-    if begun is None or flow.journal.received(name, generation) is not None:
-        return False
-    return _due_ms(begun) <= flow.updates.now_ms() or flow.journal.get(EntryKind.ELAPSED, name, generation) is not None
 
 
 def _due_ms(begun: Entry) -> float:

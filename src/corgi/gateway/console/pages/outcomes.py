@@ -15,7 +15,7 @@ from corgi.gateway.console.visit import Download, Result, View, Visit, page
 FAILED_JOBS_MAX = 50  # of a batch that are listed
 CHILDREN_SHOWN = 5  # of each call in the list of steps, which links to the others
 _TONES = {"succeeded": "good", "dead": "bad"}
-_STEP_TONES = _TONES | {"failed": "bad"} | dict.fromkeys(("waiting", "sent", "unfinished"), "idle")
+_STEP_TONES = _TONES | {"failed": "bad"} | dict.fromkeys(("waiting", "sent", "unfinished", "old", "new"), "idle")
 
 
 class Outcome(NamedTuple):

@@ -1,0 +1,163 @@
+"""The block of `Context.saga`, for coroutines and for plain functions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any, Protocol, Unpack, cast, overload
+
+from corgi.client.app.operations import Callee, Operations, StepArguments, child_of
+from corgi.client.consume.retry_policy import Rejected
+from corgi.client.flows.replay import calls
+from corgi.client.flows.replay.errors import StepError, as_final
+from corgi.client.flows.replay.sagas import Action, OpenSaga, Work
+from corgi.client.flows.replay.step_work import InThread
+from corgi.client.flows.replay.threads import Caller
+from corgi.client.flows.requests import step_name
+from corgi.client.publish.publishing import Key
+
+UNDO = "undo "  # before the name of an action
+
+
+class Run(Protocol):
+    def __call__[T](self, operation: Coroutine[Any, Any, T], caller: Caller | None = None, /) -> T: ...
+
+
+class Saga:
+    """The block of `Context.saga`. An undo gets the arguments of its action, whose outcome may be unknown."""
+
+    def __init__(self, operations: Operations) -> None:
+        self._operations = operations
+        self._open: OpenSaga | None = None
+        self._actions: list[Action] | None = None
+        self._in_thread: InThread | None = None  # for the undos
+
+    async def __aenter__(self) -> Saga:
+        flow, attempt = self._operations.flow("a saga"), self._operations.attempt
+        if flow is not None and attempt is not None:
+            self._open = OpenSaga(flow, attempt)
+            await self._open.begin()
+        self._actions = [] if self._open is None else self._open.actions
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        actions, self._actions = self._actions or [], None
+        if self._open is not None:
+            await self._open.end(error)
+        elif error is not None:  # a direct call has no later attempt
+            for action in [one for one in reversed(actions) if not one.has_failed]:
+                await action.undo()
+
+    @overload
+    async def step[*A, R](
+        self,
+        name: str,
+        work: Callable[[*A], Awaitable[R]],
+        *arguments: *A,
+        undo: Callable[[*A], object],
+        **options: Unpack[StepArguments],
+    ) -> R: ...
+    @overload
+    async def step[*A, R](
+        self,
+        name: str,
+        work: Callable[[*A], R],
+        *arguments: *A,
+        undo: Callable[[*A], object],
+        **options: Unpack[StepArguments],
+    ) -> R: ...
+    async def step[*A](
+        self,
+        name: str,
+        work: Callable[[*A], Any],
+        *arguments: *A,
+        undo: Callable[[*A], object],
+        **options: Unpack[StepArguments],
+    ) -> Any:
+        """Like `Context.step`. `undo` becomes the step "undo NAME", unless `work` has raised a final error."""
+        return await self._step(name, work, arguments, undo, options, None)
+
+    async def call[*A, R](
+        self, name: str, function: Callee[*A, R], *argument: *A, undo: Callee[*A, Any], key: Key = None
+    ) -> R:
+        """Like `Context.call`. `undo` becomes the call "undo NAME", once the child has ended or is cancelled."""
+        operations = self._operations
+        call, undoing = (child_of(one, argument, key) for one in (function, undo))
+
+        async def undo_call() -> None:
+            if (flow := operations.flow(name)) is None or await calls.end_children(flow, name, call):
+                await operations.call(UNDO + name, undo, undoing, raises=True)
+
+        self._add(name, undo_call)
+        [result] = await operations.call(name, function, call, raises=True, saga=self._number)
+        return cast("R", result)
+
+    async def _step(
+        self,
+        name: str,
+        work: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        undo: Callable[..., object],
+        options: StepArguments,
+        in_thread: InThread | None,
+    ) -> Any:
+        if not callable(undo):
+            raise StepError("invalid-step", f"the undo of the step {name!r} is not a function")
+        operations = self._operations
+        action = self._add(name, lambda: operations.undo(UNDO + name, partial(undo, *arguments), self._in_thread))
+        try:
+            return await operations.step(name, work, arguments, options, in_thread, self._number)
+        except Exception as error:
+            is_refusal = isinstance(error, Rejected) and not isinstance(error, StepError)
+            action.has_failed = is_refusal or isinstance(error, options.get("final", ()))
+            raise
+
+    @property
+    def _number(self) -> int:
+        return 0 if self._open is None else self._open.number
+
+    def _add(self, name: str, undo: Work) -> Action:
+        """An action that is tried again under its name has one undo."""
+        if self._actions is None:
+            raise StepError("invalid-step", f"the action {name!r} is outside the block of its saga")
+        with as_final:
+            step_name(UNDO + step_name(name))
+        self._actions[:] = [action for action in self._actions if action.name != name]
+        self._actions.append(Action(name, undo))
+        return self._actions[-1]
+
+
+class BlockingSaga:
+    """The block of `job.sync.saga`."""
+
+    def __init__(self, saga: Saga, run: Run) -> None:
+        self._saga = saga
+        self._run = run
+
+    def __enter__(self) -> BlockingSaga:
+        self._run(self._saga.__aenter__())
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        caller = Caller()
+        self._saga._in_thread = None if self._saga._open is None else caller.run
+        self._run(self._saga.__aexit__(kind, error, trace), caller)
+
+    def step[*A, R](
+        self,
+        name: str,
+        work: Callable[[*A], R],
+        *arguments: *A,
+        undo: Callable[[*A], object],
+        **options: Unpack[StepArguments],
+    ) -> R:
+        """Like `Saga.step`."""
+        caller = Caller()
+        in_thread = caller.run if self._saga._open is not None and options.get("timeout") is None else None
+        return cast("R", self._run(self._saga._step(name, work, arguments, undo, options, in_thread), caller))
+
+    def call[*A, R](
+        self, name: str, function: Callee[*A, R], *argument: *A, undo: Callee[*A, Any], key: Key = None
+    ) -> R:
+        """Like `Saga.call`."""
+        return self._run(self._saga.call(name, function, *argument, undo=undo, key=key))

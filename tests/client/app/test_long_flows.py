@@ -1,0 +1,204 @@
+"""Flows that last: mailboxes, dates, continuing as new, and patches."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from app_support import app_of, steps_of, until_state, working
+
+import corgi
+from corgi.base import flows
+from corgi.testing.plugin import corgi_embedded
+from results_support import error_of, failure_of
+
+__all__ = ["corgi_embedded"]
+pytestmark = pytest.mark.long
+DAY_S = 86_400
+
+
+async def now(app):
+    return datetime.fromtimestamp((await app.client())._shell.wall(), UTC)
+
+
+async def collect(job: corgi.Context) -> list[int]:
+    values = []
+    async for value in job.receive("numbers", int):
+        if value < 0:
+            break
+        values.append(value)
+    return values
+
+
+@pytest.mark.virtual_cluster(nodes=3, groups=3)
+async def test_mailbox_has_each_value_once_and_in_order(virtual_cluster):
+    app = app_of(virtual_cluster)
+    flow, mq = app.job()(collect), await app.client()
+    job = await flow.submit()
+    assert all([await job.send("numbers", value) for value in (1, 1, "unfit", 2)])
+    async with working(app):
+        await until_state(job, "waiting")
+        assert await job.send("numbers", 3, dedup_id="event")
+        virtual_cluster.nodes.kill((await mq.topics.describe(flow.topic)).partitions[0].leader)
+        assert await job.send("numbers", 4, dedup_id="event")
+        assert all([await job.send("numbers", value) for value in (3, 3, -1)])
+        assert await job.result() == [1, 1, 2, 3, 3, 3]
+    assert await job.send("numbers", 3, dedup_id="event")
+    assert not await job.send("numbers", 3)
+    assert [step.state for step in (await job.status()).steps] == ["set_aside", *["succeeded"] * 7]
+
+
+async def test_mailbox_is_awaited_again_after_a_timeout_and_ends_at_its_time(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def listen(end: datetime, job: corgi.Context) -> list[list[int]]:
+        first = [one async for one in job.receive("numbers", int, timeout="10s")]
+        await job.sleep("busy", "20s")
+        second = [one async for one in job.receive("numbers", int, until=end)]
+        await job.sleep("replay", "1m")
+        return [first, second]
+
+    async with working(app):
+        job = await listen.submit(await now(app) + timedelta(seconds=60))
+        for value, pause_s in ((1, 20), (2, 20), (3, 30)):
+            assert await job.send("numbers", value)
+            await asyncio.sleep(pause_s)
+        assert not await job.send("numbers", 4)
+        assert await job.result("2m") == [[1], [2, 3]]
+
+
+async def test_mailbox_in_a_race_loses_no_value(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def listen(job: corgi.Context) -> list[int]:
+        values, numbers = [], job.receive("numbers", int)
+        for turn in range(12):
+            won, value = await job.race(f"{turn}", number=anext(numbers), tick=job.sleep(f"tick {turn}", "1s"))
+            values += [value] if won == "number" else []
+        return values
+
+    async with working(app):
+        job = await listen.submit()
+        for value in range(4):
+            assert await job.send("numbers", value)
+            await asyncio.sleep(1.001 * (value % 3))
+        assert await job.result() == [0, 1, 2, 3]
+
+
+async def test_values_beyond_the_limit_are_refused(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(flows, "SENT_MAX", 3)
+    job = await app_of(virtual_cluster).job()(collect).submit()
+    assert all([await job.send("numbers", 1) for _ in range(3)])
+    assert (await error_of(job.send("numbers", 1))).code == "too-many-steps"
+    assert (await error_of(job.send("numbers", 1, dedup_id=""))).code == "invalid-argument"
+
+
+async def test_flow_sleeps_for_years(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def remind(at: datetime, job: corgi.Context) -> None:
+        await job.sleep_until("date", at)
+
+    async with working(app):
+        start = await now(app)
+        assert "five years" in (await failure_of(await remind.submit(start + timedelta(days=1900)))).error
+        assert "time zone" in (await failure_of(await remind.submit(start.replace(tzinfo=None)))).error
+        await (await remind.submit(start - timedelta(days=1))).result()
+        job = await remind.submit(start + timedelta(days=1800))
+        for days in (29, 31, 1739):
+            await until_state(job, "waiting")
+            virtual_cluster.leap(days * DAY_S)
+            await asyncio.sleep(5)
+        [step] = (await until_state(job, "waiting")).steps
+        assert timedelta(0) <= step.due - start - timedelta(days=1800) < timedelta(seconds=1)
+        virtual_cluster.leap(DAY_S)
+        await job.result()
+
+
+@pytest.mark.virtual_cluster(nodes=3, groups=3)
+async def test_continued_flow_keeps_its_name_and_its_unread_values(virtual_cluster):
+    app, keys, charged = app_of(virtual_cluster), set(), []
+
+    @app.job()
+    async def charge(month: int) -> None:
+        charged.append(month)
+
+    @app.job(continues=True)
+    async def subscription(seen: list[int], job: corgi.Context) -> list[int]:
+        keys.add(job.idempotency_key("charge"))
+        await job.call("charge", charge, len(seen))
+        if (value := await anext(job.receive("numbers", int))) < 0:
+            return seen
+        return await job.continue_as_new([*seen, value])
+
+    job, mq = await subscription.submit([], name="ada"), await app.client()
+    async with working(app):
+        for value in range(20):
+            assert await subscription.named("ada").send("numbers", value, dedup_id=f"{value}")
+            assert await subscription.named("ada").send("numbers", 99, dedup_id=f"{value // 2}")
+            await asyncio.sleep(0.003 * value)
+            if value == 10:
+                virtual_cluster.nodes.kill((await mq.topics.describe(subscription.topic)).partitions[0].leader)
+        await job.send("numbers", -1)
+        assert await job.result() == list(range(20))
+    assert (sorted(set(charged)), len(keys)) == (list(range(21)), 21)
+    assert sorted(await steps_of(job)) == ["charge", "numbers #1"]
+
+
+async def test_flow_continues_only_if_declared(virtual_cluster):
+    async def count(number: int, job: corgi.Context) -> None:
+        await job.sleep("pause", "10s")
+        await job.continue_as_new(number + 1)
+
+    old, new = app_of(virtual_cluster), app_of(virtual_cluster)
+    old.job(continues=True)(count)
+    new.job()(count)
+    async with working(old):
+        job = await old.functions["count"].submit(0)
+        await asyncio.sleep(15)
+    async with working(new):
+        assert "lacks continues=True" in (await failure_of(job)).error
+        assert "continues=True" in (await failure_of(await new.functions["count"].submit(0))).error
+
+
+async def test_patch_is_taken_by_the_flows_that_have_not_passed_it(virtual_cluster):
+    app, is_deployed = app_of(virtual_cluster), []
+
+    @app.job()
+    async def onboard(job: corgi.Context) -> list[bool]:
+        await job.wait_for("first", int, timeout=None)
+        paths = [bool(is_deployed) and await job.patched("welcome")]
+        await job.wait_for("second", int, timeout=None)
+        await job.sleep("replay", "1s")
+        return [*paths, await job.patched("welcome")]
+
+    async with working(app):
+        passed, before = await onboard.submit(), await onboard.submit()
+        await passed.send("first", 1)
+        await asyncio.sleep(5)
+        is_deployed.append(True)
+        for job, is_new in ((passed, False), (before, True), (await onboard.submit(), True)):
+            await job.send("first", 1)
+            await job.send("second", 1)
+            assert await job.result() == [is_new, is_new]
+            assert (await steps_of(job))["welcome"] == ("new" if is_new else "old")
+
+
+async def test_plain_function_has_them_all(corgi_embedded):
+    app = corgi.App("shop")
+
+    @app.job(continues=True)
+    def total(values: list[int], job: corgi.Context) -> list[int]:
+        job.sync.sleep_until("past", datetime(2000, 1, 1, tzinfo=UTC))
+        if job.sync.patched("limit") and len(values) == 3:
+            return values
+        for value in job.sync.receive("numbers", int):
+            job.sync.continue_as_new([*values, value])
+        return []
+
+    async with working(app):
+        job = await total.submit([])
+        assert all([await job.send("numbers", value) for value in range(3)])
+        assert await job.result() == [0, 1, 2]
