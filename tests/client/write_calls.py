@@ -314,6 +314,7 @@ WRITES = {
     "Corgi.submit": Write(lambda mq, n, _: mq.submit(n, b"new"), messages, topic=RESULTS, is_batched=True),
     "Corgi.submit:dedup_id": Write(lambda mq, n, _: mq.submit(n, b"new", dedup_id="id"), messages, topic=RESULTS),
     "Corgi.submit:name": Write(lambda mq, n, _: mq.submit(n, b"new", name="n"), messages, a_flow, RESULTS),
+    "Corgi.submit:debounce": Write(lambda mq, n, _: mq.submit(n, b"new", debounce="1h"), timers, topic=RESULTS),
     "Corgi.request": Write(request, messages, topic=RESULTS, is_batched=True),
     "Corgi.submit_batch": Write(lambda mq, n, _: mq.submit_batch(n, [b"a", b"b"]), messages, topic=RESULTS),
     "SubmittedJob.cancel": Write(lambda _, __, job: job.cancel(), jobs, lambda mq, n: mq.submit(n, b""), RESULTS),
@@ -423,7 +424,7 @@ Corgi.answer Corgi.batch Corgi.close Corgi.dead_letters Corgi.events Corgi.flush
 Corgi.job Corgi.lateness Corgi.mirrors Corgi.open_group_subscription Corgi.open_queue Corgi.open_receiver
 Corgi.open_subscription Corgi.queue Corgi.ready Corgi.receiver Corgi.replay Corgi.replay_batches Corgi.run
 Corgi.run_batches Corgi.run_in Corgi.search Corgi.status Corgi.subscribe Corgi.topic Corgi.topic_known Corgi.trace
-Context.add_name Corgi.named Corgi.trace_page Corgi.transactions Corgi.whoami
+Context.add_name Context.transaction Corgi.named Corgi.trace_page Corgi.transactions Corgi.whoami
 DeadLetters.backlog DeadLetters.page GroupSubscription.close GroupSubscription.ready GroupSubscription.seek
 JobBatch.result JobBatch.results JobBatch.status JobTopic.run Outcomes.settle QueueReader.close QueueReader.ready
 Received.header Received.start Receiver.close Receiver.ready Receiver.receive

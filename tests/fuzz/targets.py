@@ -79,6 +79,7 @@ from corgi.wire import flow_messages
 from corgi.wire import messages as m
 from corgi.wire.client_session import CallerSession
 from corgi.wire.codec import Codec
+from corgi.wire.debounce_messages import SubmitDebounced
 from corgi.wire.frame import encode_frame
 from corgi.wire.name_messages import ClaimName, FindName
 from corgi.wire.outcome_messages import JobQuery
@@ -155,6 +156,7 @@ def flow_streams(children: bytes) -> list[bytes]:
         frames(HELLO, (flow_messages.UpdateFlows(topic, 0, (update,)), b""), (submit, children)),
         frames(HELLO, (send, b""), (flow_messages.ReadFlow(topic, 0, token), b"")),
         frames(HELLO, (ClaimName(topic, 0, "name", "submit", token), children), (FindName(topic, 0, "name"), b"")),
+        frames(HELLO, (SubmitDebounced(bytes(12), topic, 0, len(children), b"name", 1000), children)),
     ]
 
 

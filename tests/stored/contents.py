@@ -1047,10 +1047,28 @@ async def _check_names(mq, topic):
     assert await mq.named(topic, "delayed").cancel()
 
 
+def _submit_debounced(mq, topic):
+    return mq.submit(topic, b"", key="ada", debounce="36500d")
+
+
+async def _write_debounced(mq, topic):
+    await mq.topics.create(topic, kind="tasks", retention_ms=-1)
+    await _submit_debounced(mq, topic)
+    await mq.publish(topic, (await _submit_debounced(mq, topic)).id)
+
+
+async def _check_debounced(mq, topic):
+    [job_id] = [message.value.decode() async for message in mq.replay(topic)]
+    assert (await mq.job(job_id).status()).state == "delayed"
+    assert await (await _submit_debounced(mq, topic)).cancel()
+    assert (await mq.job(job_id).status()).state == "cancelled"
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
     await _write_declaration(mq, f"{prefix}-declared")
     await _write_keyed_timers(mq, f"{prefix}-keyed-timers")
+    await _write_debounced(mq, f"{prefix}-debounced")
     await _write_decisions(mq, f"{prefix}-decisions")
     await _write_names(mq, f"{prefix}-job-names")
 
@@ -1059,6 +1077,7 @@ async def check_level_11(mq, prefix):
     """Check and use what ``write_level_11`` stored."""
     await _check_declaration(mq, f"{prefix}-declared")
     await _check_keyed_timers(mq, f"{prefix}-keyed-timers")
+    await _check_debounced(mq, f"{prefix}-debounced")
     await _check_decisions(mq, f"{prefix}-decisions")
     await _check_names(mq, f"{prefix}-job-names")
 

@@ -127,6 +127,7 @@ AWAITED_WORKERS = Level(11)  # cleanup commands in a topic of the kind "tasks" a
 SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue workers and subscribers in a partition
 FLOW_DECISIONS = Level(11)  # a journal has the failures and cancellations that a function has seen
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
+DEBOUNCED_JOBS = Level(11)  # a named timer can be replaced by one with the same job's token
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
 JOB_NAMES = Level(11)  # the steps of a topic include the names of its jobs
 

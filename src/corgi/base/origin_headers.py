@@ -7,6 +7,7 @@ from hashlib import blake2b
 
 from corgi.base.records import Header, encode_batch, read_batch
 
+DEBOUNCED_SINCE = "corgi-debounced-since"  # the time of a debounced job's first submit, as for SCHEDULED_AT
 DEDUP_ID = "corgi-dedup-id"
 SCHEDULE = "corgi-schedule"  # the schedule's name
 SCHEDULED_AT = "corgi-scheduled-at"  # the time that the message stands for, in ms since 1970 as decimal text

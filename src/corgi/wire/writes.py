@@ -11,6 +11,7 @@ from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, ATTRIBUTES_AT
 from corgi.base.command import Buffer
 from corgi.wire.backup_messages import ResumeRestored
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
+from corgi.wire.debounce_messages import SubmitDebounced
 from corgi.wire.declaration_messages import Declare
 from corgi.wire.dedup_messages import FreeDedupId, PublishOnce, PublishOnceReply
 from corgi.wire.delay_messages import CancelTimer, PublishLater
@@ -59,7 +60,7 @@ from corgi.wire.transaction_messages import Atomic, EndTransaction, Prepare, Set
 from corgi.wire.user_messages import ChangeUsers, CopyUsers
 
 WRITES: frozenset[type] = frozenset({
-    Produce, Spool, PublishLater, PublishOnce, PublishTogether, PublishFirst, FreeDedupId,
+    Produce, Spool, PublishLater, PublishOnce, PublishTogether, PublishFirst, FreeDedupId, SubmitDebounced,
     Atomic, Transact, EndTransaction, Prepare, Settle,
     CancelTimer, FireTimers, ChangeSchedule,
     Commit, ResetGroup, DeleteGroup, SetFilter,

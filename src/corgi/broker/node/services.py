@@ -24,6 +24,7 @@ from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
+from corgi.broker.delays.debouncing import Debouncing
 from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, UNIQUE_JOB, Deduplication
 from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
@@ -464,6 +465,7 @@ class Services:
             EarlyRelease(node, self.router, self.delivering),
             self.deduplication,
             PublishingTogether(node, self.router, self.queries, self.end_notices, self.timer_names),
+            Debouncing(node, self.router, self.queries, self.timer_names, node.values.read),
             schedules,
             Takeovers(node, self.led_partitions, self.queues, schedules, _may_write, self._audit),
             self.scheduler,

@@ -30,6 +30,7 @@ from corgi.client.core.congestion import LAST_ANSWER_S, PATIENCE_S, REQUEST_BYTE
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
+from corgi.wire.debounce_messages import SubmitDebounced
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.group_messages import Commit, GroupHeartbeat
@@ -42,7 +43,8 @@ from corgi.wire.transaction_messages import Atomic, EndTransaction, OpenTransact
 from corgi.wire.writes import is_write
 
 ErrorExtractor = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
-_Remembered = PublishLater | PublishOnce | PublishTogether  # the cluster recognises their retries for a limited time
+# The cluster recognises their retries for a limited time.
+_Remembered = PublishLater | PublishOnce | PublishTogether | SubmitDebounced
 _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # errors that a lost quorum causes
 _FORGOTTEN = "the message may be stored or not, and the cluster would no longer recognise a retry"
 EXTENSION_S = 1.0  # by which a timeout is extended at a time
@@ -52,7 +54,7 @@ ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 # another has replaced it as leader, they are sent again without waiting for the connection to time out.
 _HEDGED = frozenset({
     PublishLater, PublishOnce, PublishTogether, CancelTimer, Metadata, InitProducer, Commit, SettleMessages,
-    Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle, PublishFirst,
+    Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle, PublishFirst, SubmitDebounced,
 })  # fmt: skip
 _CONSUMING = (Work, GroupHeartbeat, SettleMessages, Commit)  # consumers repeat these, so no caller may see their errors
 WAITING_WARNING_S = 60.0  # between warnings that consumers wait for disk space, or at a limit
@@ -365,4 +367,4 @@ def _repeatable_s(message: WireMessage) -> float:
         return REPEAT_S + message.delay_ms / 1000
     if isinstance(message, PublishOnce):
         return REPEAT_S + message.window_ms / 1000
-    return REPEAT_S if isinstance(message, Prepare | PublishTogether) else inf
+    return REPEAT_S if isinstance(message, Prepare | PublishTogether | SubmitDebounced) else inf

@@ -35,7 +35,7 @@ class SubmitApi(Publisher):
             **options: These options of `publish`: `key`, `headers`, `partition`, `timeout`, `priority`, `expires`,
                 `delay`, `deliver_at`, `dedup_id`, `dedup_for`, `timer_id` and `replace`. Also `unique`, a name:
                 nothing is submitted while a job with this name and the same key is unfinished. Or `name`, for
-                `named`: nothing is submitted while any job of the topic has it.
+                `named`: nothing is submitted while any job of the topic has it. Or `debounce` and `debounce_max`.
 
         Returns:
             The job or, for a duplicate `dedup_id`, `timer_id`, `unique` or `name`, the first job.

@@ -28,6 +28,7 @@ from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobRe
 R = TypeVar("R")
 
 CANCEL_S = 30.0  # a new leader first waits for the workers
+CANCEL_ATTEMPTS = 20
 _ENDINGS = {
     "dead": "has failed",
     "cancelled": "was cancelled",
@@ -196,7 +197,7 @@ class SubmittedJob(Generic[R]):
         shell = self._watch.shell
         address = await known_address(shell, self._located)
         query: JobQuery | None = address.query
-        for _ in range(2):  # a timer may fire meanwhile
+        for _ in range(CANCEL_ATTEMPTS):  # a timer may fire meanwhile, or be debounced
             if query is not None and query.offset < 0:
                 query = await current_query(shell, address)
             if query is None:
@@ -212,6 +213,8 @@ class SubmittedJob(Generic[R]):
                     raise
             else:
                 return True
+        else:
+            raise CorgiError("unsettled", f"the job {self.id} was debounced {CANCEL_ATTEMPTS} times during the call")
         return False
 
     def _with_progress(self) -> JobAddress:

@@ -23,6 +23,7 @@ from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.publish.timers import Timer, timer_parts
+from corgi.client.results.debouncing import submit_debounced
 from corgi.client.results.ids import JobAddress, job_name, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.names import submit_named
@@ -65,6 +66,8 @@ class SubmitOptions(RequestOptions, total=False):
     timer_id: str | None
     replace: bool
     unique: str | None
+    debounce: Duration | None
+    debounce_max: Duration | None
     name: str | None
 
 
@@ -118,6 +121,9 @@ class Submitter:
             headers.append((job_results.REQUEST, b"true"))
         if options:
             check_job_options(topic, route.settings, priority, expires=expires is not None)
+            if options.get("debounce") is not None or options.get("debounce_max") is not None:
+                address = await submit_debounced(self._shell, route, value, headers, options)
+                return SubmittedJob(self.watch, address, decode)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
         if options.get("name") is not None:
             return await self._submit_named(route, value, decode, options, headers)
