@@ -1048,7 +1048,7 @@ async def _check_names(mq, topic):
 
 
 def _submit_debounced(mq, topic):
-    return mq.submit(topic, b"", key="ada", debounce="36500d")
+    return mq.submit(topic, b"", key="ada", debounce="3600d")
 
 
 async def _write_debounced(mq, topic):
@@ -1064,11 +1064,26 @@ async def _check_debounced(mq, topic):
     assert (await mq.job(job_id).status()).state == "cancelled"
 
 
+async def _write_scheduled_run(mq, topic):
+    await mq.topics.create(topic, kind="tasks", retention_ms=-1)
+    await mq.groups.create("workers", topic)
+    await mq.schedules.put("often", topic, b"", cron="* * * * * *")
+    async with asyncio.timeout(PATIENCE_S), mq.subscribe(topic, start="earliest") as runs:
+        await anext(aiter(runs))
+    await mq.schedules.delete("often", topic)
+
+
+async def _check_scheduled_run(mq, topic):
+    run, *_ = (await mq.jobs.list(topic, group="workers", state="ready")).items
+    assert (await mq.job(run.job_id).status()).state == "ready"
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
     await _write_declaration(mq, f"{prefix}-declared")
     await _write_keyed_timers(mq, f"{prefix}-keyed-timers")
     await _write_debounced(mq, f"{prefix}-debounced")
+    await _write_scheduled_run(mq, f"{prefix}-scheduled-run")
     await _write_decisions(mq, f"{prefix}-decisions")
     await _write_names(mq, f"{prefix}-job-names")
 
@@ -1078,6 +1093,7 @@ async def check_level_11(mq, prefix):
     await _check_declaration(mq, f"{prefix}-declared")
     await _check_keyed_timers(mq, f"{prefix}-keyed-timers")
     await _check_debounced(mq, f"{prefix}-debounced")
+    await _check_scheduled_run(mq, f"{prefix}-scheduled-run")
     await _check_decisions(mq, f"{prefix}-decisions")
     await _check_names(mq, f"{prefix}-job-names")
 

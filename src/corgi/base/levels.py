@@ -128,6 +128,7 @@ SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue worke
 FLOW_DECISIONS = Level(11)  # a journal has the failures and cancellations that a function has seen
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
 DEBOUNCED_JOBS = Level(11)  # a named timer can be replaced by one with the same job's token
+SCHEDULED_TOKENS = Level(11)  # the run of a schedule has a job's token, if its topic has results
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
 JOB_NAMES = Level(11)  # the steps of a topic include the names of its jobs
 

@@ -39,10 +39,10 @@ def describe_origin(headers: Iterable[Header]) -> str:
     return ""
 
 
-def scheduled_batch(name: str, stored: bytes, time_ms: int) -> bytes:
+def scheduled_batch(name: str, stored: bytes, time_ms: int, identity: Iterable[Header] = ()) -> bytes:
     """Return the batch to publish for one time of a schedule."""
     record = read_batch(stored, checked=True)[0]
-    headers = [*record.headers, (SCHEDULE, name.encode()), (SCHEDULED_AT, b"%d" % time_ms)]
+    headers = [*record.headers, (SCHEDULE, name.encode()), (SCHEDULED_AT, b"%d" % time_ms), *identity]
     return encode_batch([(record.key, record.value, headers, time_ms)])
 
 

@@ -10,10 +10,12 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple, Protocol
 
+from corgi.base import job_results, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import next_time_ms
 from corgi.base.directory import Owner
 from corgi.base.errors import DISK_FULL, CorgiError
+from corgi.base.flows import derived_token
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
@@ -160,7 +162,7 @@ class Scheduler(Service):
         if schedule.owner is not None and (why := self._owners.why_suspended(schedule.owner, schedule.topic)):
             self._note_suspended(group.id, f"schedule {schedule.name!r} of {schedule.owner.user!r} is skipped: {why}")
             time_ms = -1
-        batch = scheduled_batch(schedule.name, schedule.batch, time_ms) if time_ms >= 0 else b""
+        batch = self._batch(group, schedule, time_ms) if time_ms >= 0 else b""
 
         def decided(outcome: Outcome) -> None:
             self._in_flight.discard(key)
@@ -174,6 +176,16 @@ class Scheduler(Service):
         body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])
         self._in_flight.add(key)
         self._host.submit(group.id, CommandKind.DATA, body, decided, timeout_s=SUBMIT_TIMEOUT_S)
+
+    def _batch(self, group: PaxosGroup, schedule: Schedule, time_ms: int) -> bytes:
+        """Return the message of one run. In a topic with results it has a token, like a submitted job."""
+        log = group.machine.partitions[schedule.topic, schedule.partition]
+        if log.settings.results_group and group.level >= levels.SCHEDULED_TOKENS:  # Until level 11: it has none.
+            token = derived_token(self._host.random.getrandbits(128).to_bytes(16))  # which hides the generator's state
+            batch = scheduled_batch(schedule.name, schedule.batch, time_ms, [(job_results.TOKEN, token)])
+            if len(batch) <= log.batch_bytes_max:  # a stored schedule may have left no space for it
+                return batch
+        return scheduled_batch(schedule.name, schedule.batch, time_ms)
 
     async def _complete_move(self, key: _Key) -> None:
         """It is not counted as in flight, so that moves which wait for a Paxos group delay no other schedule."""

@@ -30,6 +30,7 @@ from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
 from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import current_query, known_address
+from corgi.client.results.snapshots import submitted_id
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of
@@ -88,6 +89,11 @@ class Job(msgspec.Struct, frozen=True):
     traceback: str = ""
     postponed: bool = False
     held_by: str = ""
+
+    @property
+    def job_id(self) -> str:
+        """The ID for `mq.job`, or "" if the message was published."""
+        return submitted_id(self.message, self.id if self.message.offset < 0 else "", self.due_ms)
 
     @property
     def task_id(self) -> str:

@@ -20,6 +20,8 @@ from corgi.client.arguments import Headers, as_bytes, as_datetime, between, head
 from corgi.client.messages import Receipt
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Publisher, Value
+from corgi.client.results.ids import new_token
+from corgi.client.results.submitting import with_token
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
@@ -163,6 +165,8 @@ class Schedules:
         await self.list(schedule.topic, limit=1)  # it needs Read, without which `get` may have omitted the message
         now_ms = int(self._shell.wall() * 1000)
         headers = [*schedule.headers, (SCHEDULE, name.encode()), (SCHEDULED_AT, b"%d" % now_ms)]
+        if (await route_of(self._shell, schedule.topic)).settings.results_group:
+            headers = with_token(headers, new_token(self._shell))
         return await Publisher(self._shell).publish(
             schedule.topic, schedule.value, key=schedule.key, headers=headers, partition=schedule.partition
         )

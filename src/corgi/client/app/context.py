@@ -66,7 +66,7 @@ class Context:
 
     @property
     def id(self) -> str:
-        """The job's ID, or "" in a direct call. A scheduled or published job has the ID of its message."""
+        """The job's ID, or "" in a direct call. A published job has the ID of its message."""
         message = self.message
         if message is None:
             return ""

@@ -57,7 +57,7 @@ Portion = dict[Journal, list[_Update]]
 
 
 def token_of_flow(job: Delivered[bytes]) -> bytes:
-    """A scheduled or published job has no token. It gets one that the copy of its dead letter has too."""
+    """A published job, or a run scheduled below level 11, has no token. It gets one that its letter's copy has too."""
     if (token := getattr(job.headers, "token", None)) is not None:
         return cast("bytes", token)
     first = job_results.offset_in(job.header(job_results.FIRST_OFFSET), job.offset)
