@@ -26,6 +26,8 @@ CHECK_MS_MIN = 3_600_000  # until a sweep asks about a row; the pause grows with
 CHECK_MS_MAX = 86_400_000
 SWEPT_ROWS_MAX = 100  # by one transaction
 Execute = Callable[[str, Mapping[str, object]], tuple[Sequence[Sequence[Any]], int]]  # the rows, and how many changed
+_decode_entry = msgspec.msgpack.Decoder(Entry).decode
+_decode_flows = msgspec.msgpack.Decoder(list[Parent]).decode
 
 
 class State(IntEnum):
@@ -133,6 +135,6 @@ def _same(row: Checkpoint, state: int) -> str:
 
 
 def _as_checkpoint(raw: Any) -> Checkpoint:
-    entry = None if raw.entry is None else msgspec.msgpack.decode(raw.entry, type=Entry)
-    flows = msgspec.msgpack.decode(raw.flows, type=list[Parent])
+    entry = None if raw.entry is None else _decode_entry(raw.entry)
+    flows = _decode_flows(raw.flows)
     return Checkpoint(*raw)._replace(entry=entry, flows=flows, key=bytes(raw.key))
