@@ -219,7 +219,8 @@ async def test_schedule_runs_with_the_default_argument(virtual_cluster):
 
     async with working(app), working(app):
         await asyncio.sleep(35)
-    assert runs[:3] == [("scheduled", f"shop.tick/0@{offset}") for offset in range(3)]
+    positions = [(argument, job_id.partition("~")[0]) for argument, job_id in runs[:3]]
+    assert positions == [("scheduled", f"shop.tick/0@{offset}") for offset in range(3)]
     assert len(runs) <= 4
 
 
