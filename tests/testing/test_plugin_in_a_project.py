@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,20 @@ def test_only_the_project_is_rewritten(corgi_embedded):
     loaded_with_the_plugin = {"corgi._installation", "corgi.testing", "corgi.testing.plugin"}
     assert {name for name in rewritten if name.startswith("corgi.")} <= loaded_with_the_plugin
 """
+AROUND_THE_CLOCK_EXAMPLE = """
+import corgi
+import pytest
+
+app, mails = corgi.App("travel"), []
+
+@app.job()
+async def approval(job: corgi.Context) -> None:
+    await job.sleep("patience", "1d")
+    mails.append("reminder")
+
+@pytest.mark.asyncio
+async def test_reminder(corgi_embedded):
+"""
 
 
 def run_pytest(project: Path, source: str, *plugins: str) -> None:
@@ -45,7 +60,8 @@ def test_corgis_assertions_are_not_rewritten(tmp_path: Path) -> None:
 
 def test_example_of_the_guide_passes_as_printed(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", GUIDE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    example, of_app = [block for block in blocks if "corgi_embedded" in block]
+    example, of_app, of_clock = [block for block in blocks if "corgi_embedded" in block]
     run_pytest(tmp_path, example, "asyncio", "corgi")
     functions = GUIDE.with_name("functions.md").read_text(encoding="utf-8")
     run_pytest(tmp_path, re.search(r"```python\n(.*?)```", functions, re.DOTALL)[1] + of_app, "corgi")
+    run_pytest(tmp_path, AROUND_THE_CLOCK_EXAMPLE + textwrap.indent(of_clock, "    "), "asyncio", "corgi")

@@ -203,6 +203,19 @@ def test_results_and_letters_outlast_five_years(corgi_embedded, app):
         assert mq.queues.stats(invert.topic, group="workers").dead == 1
 
 
+async def test_sleep_until_a_date_years_ahead(corgi_embedded, app, diary):
+    date = corgi_embedded.now() + timedelta(days=1500)
+
+    @app.job()
+    async def renewal(job: corgi.Context) -> None:
+        await job.sleep_until("due", date)
+        await job.step("note", diary.note, "due")
+
+    await renewal.submit()
+    await corgi_embedded.run_until_idle(app)
+    assert diary.entries == [("due", 1500 * 24)]
+
+
 async def test_expiry_counts_from_the_clock(corgi_embedded, app):
     @app.job()
     async def fresh() -> bool:
