@@ -26,7 +26,14 @@ from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, T
 from corgi.client.admin.worker_lists import WorkerDescription
 from corgi.client.app.app import App
 from corgi.client.app.context import BlockingContext, Context
-from corgi.client.app.function import AsyncFunction, BlockingFunction, Function, PlainFunction
+from corgi.client.app.function import (
+    AsyncFunction,
+    BlockingFunction,
+    BlockingFunctionJob,
+    Function,
+    FunctionJob,
+    PlainFunction,
+)
 from corgi.client.app.saga import BlockingSaga, Saga
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
@@ -74,6 +81,7 @@ __all__ = [
     "BatchResult",
     "BlockingContext",
     "BlockingFunction",
+    "BlockingFunctionJob",
     "BlockingSaga",
     "Cancellation",
     "Check",
@@ -93,6 +101,7 @@ __all__ = [
     "FinalError",
     "FinishedJob",
     "Function",
+    "FunctionJob",
     "GroupDelivery",
     "GroupDescription",
     "GroupMember",

@@ -47,10 +47,19 @@ from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of
-from corgi.client.publish.timers import same_timer
+from corgi.client.publish.timers import due_time, same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
-from corgi.client.results.ids import is_job_id, unlocated
-from corgi.client.results.outbox_jobs import OutboxJobOptions, check_outbox_jobs, record_outbox_jobs
+from corgi.client.results.ids import is_job_id, named, unlocated
+from corgi.client.results.outbox_jobs import (
+    OutboxJobOptions,
+    OutboxValue,
+    check_outbox_jobs,
+    check_outbox_requests,
+    located_id,
+    record_outbox_jobs,
+    send_outbox_value,
+    submit_outbox_job,
+)
 from corgi.client.results.snapshots import (
     JobSnapshot,
     await_snapshot,
@@ -91,6 +100,7 @@ __all__ = [
     "Lender",
     "LetterIds",
     "OutboxJobOptions",
+    "OutboxValue",
     "Pause",
     "QueueClients",
     "Reason",
@@ -109,6 +119,7 @@ __all__ = [
     "cached_settings",
     "call_asynchronous",
     "check_outbox_jobs",
+    "check_outbox_requests",
     "check_url",
     "checked_stats",
     "claim_renewal",
@@ -118,6 +129,7 @@ __all__ = [
     "count_messages",
     "dead_letter_other",
     "direct_publisher_of",
+    "due_time",
     "fates_of",
     "feature_level",
     "finish_running",
@@ -138,8 +150,10 @@ __all__ = [
     "jobs_of_task",
     "keep_running",
     "limits",
+    "located_id",
     "may_connect_again",
     "milliseconds",
+    "named",
     "notable_children",
     "oauth",
     "open_lender",
@@ -161,9 +175,11 @@ __all__ = [
     "seconds",
     "seconds_in",
     "send_or_refuse",
+    "send_outbox_value",
     "session_milliseconds",
     "settler_of",
     "snapshot_of",
+    "submit_outbox_job",
     "submitted_id",
     "topic_name",
     "unlocated",

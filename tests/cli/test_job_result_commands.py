@@ -51,6 +51,19 @@ async def test_unique_name_returns_the_unfinished_job(job: Shell) -> None:
     assert again == first | {"duplicate": True}
 
 
+async def test_commands_find_a_job_by_name(job: Shell) -> None:
+    by_name = f"{TOPIC}~name=order 1"
+    first, again = [
+        json.loads((await job("submit", TOPIC, "--value", "x", "--name", "order 1", "-o", "json"))[1]) for _ in range(2)
+    ]
+    assert again == first | {"duplicate": True}
+    for value in "12":
+        assert (await job("send", by_name, "answer", "--value", value, "--dedup-id", "event"))[0] == Exit.OK
+    assert (await job("cancel", by_name))[0] == Exit.OK
+    status = json.loads((await job("status", by_name, "-o", "json"))[1])
+    assert (status["state"], len(status["steps"])) == ("cancelled", 1)
+
+
 async def test_exit_codes_follow_the_state(job: Shell) -> None:
     submit = "submit", TOPIC, "--value", "x", "--dedup-id", "once"
     code, out, _ = await job(*submit)

@@ -27,6 +27,7 @@ HANDLES = {
     "Atomic", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt", "Prepared",
     "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
+    "BlockingFunctionJob", "FunctionJob",
     "App", "AsyncFunction", "BlockingContext", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",
     "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
 }  # fmt: skip

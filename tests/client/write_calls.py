@@ -411,8 +411,8 @@ FORMS = {
         f"{kind}Function.{call}" for kind in ("", "Async", "Plain") for call in ("submit", "request", "submit_batch")
     ),
     "Received.ack": "Received.retry Received.postpone Received.release",
-    "SubmittedJob.cancel": "JobBatch.cancel",
-    "SubmittedJob.send": "JobBatch.send",
+    "SubmittedJob.cancel": "JobBatch.cancel FunctionJob.cancel",
+    "SubmittedJob.send": "JobBatch.send FunctionJob.send",
     "Nodes.invite": "Nodes.join",
 }
 
@@ -425,6 +425,7 @@ Corgi.job Corgi.lateness Corgi.mirrors Corgi.open_group_subscription Corgi.open_
 Corgi.open_subscription Corgi.queue Corgi.ready Corgi.receiver Corgi.replay Corgi.replay_batches Corgi.run
 Corgi.run_batches Corgi.run_in Corgi.search Corgi.status Corgi.subscribe Corgi.topic Corgi.topic_known Corgi.trace
 Context.add_name Context.transaction Corgi.named Corgi.trace_page Corgi.transactions Corgi.whoami
+FunctionJob.result FunctionJob.send_in FunctionJob.status
 DeadLetters.backlog DeadLetters.page GroupSubscription.close GroupSubscription.ready GroupSubscription.seek
 JobBatch.result JobBatch.results JobBatch.status JobTopic.run Outcomes.settle QueueReader.close QueueReader.ready
 Received.header Received.start Receiver.close Receiver.ready Receiver.receive

@@ -152,8 +152,14 @@ def check_function():
     def double(number: int) -> int:
         return 2 * number
 
+    @app.job()
+    def ask(job: corgi.Context) -> str:
+        return job.sync.wait_for("answer", str, timeout=None)
+
     with transaction.atomic():
         job_id = double.sync.submit_in(connection, 21)
+        ask.sync.named("question").send_in(connection, "answer", "yes")
+        ask.sync.submit_in(connection, name="question")
 
     async def run():
         await app.run(until_idle=True)  # it creates the topic
@@ -162,6 +168,7 @@ def check_function():
 
     asyncio.run(run())
     assert double.sync.job(job_id).result(PATIENCE_S) == 42
+    assert ask.sync.named("question").result(PATIENCE_S) == "yes"
 
 
 def check_failed_client_start():

@@ -112,9 +112,9 @@ async def test_options_reach_the_job(virtual_cluster, table):
     assert seen[0] == (b"k", b"a", f"{TOPIC}/0@1~{high.partition('~')[2]}")
 
 
-def test_delay_is_refused():
-    with pytest.raises(corgi.CorgiError, match="no option delay"):
-        job_columns_for("shop", TOPIC, b"a", delay="1h")
+def test_dedup_id_is_refused():
+    with pytest.raises(corgi.CorgiError, match="no option dedup_id"):
+        job_columns_for("shop", TOPIC, b"a", dedup_id="1h")
 
 
 async def test_lookups_read_no_backlog(virtual_cluster, table, scanned):

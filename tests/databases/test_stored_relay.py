@@ -14,13 +14,15 @@ import sqlalchemy as sa
 import corgi
 from corgi.base.partitioners import partition_of
 from corgi.client.publish.prepared import PreparedMessages
+from corgi.client.results.ids import named
+from corgi.client.results.outbox_jobs import OutboxValue
 from corgi.contrib.jobs import Connection
 from corgi.contrib.sqlalchemy import stored_outbox_table
 from corgi.contrib.sqlalchemy.stored_table import StoredTable
 from corgi.contrib.stored_outbox import journal, relay, statements
 from corgi.contrib.stored_outbox.journal import Journal
 from corgi.contrib.stored_outbox.relay import Relay
-from corgi.contrib.stored_outbox.rows import ClaimPage, Lane, Position, columns_for
+from corgi.contrib.stored_outbox.rows import ClaimPage, Lane, Position, columns_for, job_columns_for, value_columns_for
 from corgi.contrib.stored_outbox.runs import Runs
 from corgi.contrib.stored_outbox.statements import Statements
 from databases.sql_servers import case
@@ -593,3 +595,16 @@ def test_transaction_that_outlasts_its_caller_fails_silently(monkeypatch, caplog
     asyncio.run(close_during_a_transaction())
     gc.collect()
     assert "never retrieved" not in caplog.text
+
+
+@every_database
+async def test_value_without_a_job_is_held_beside_one_that_is_sent(shop):
+    await shop.mq.topics.create("jobs", kind="tasks")
+    for name in ("order", "nobody"):
+        shop.execute(
+            sa.insert(TABLE).values(value_columns_for("shop", OutboxValue.of(named("jobs", name), "paid", 1, None)))
+        )
+    shop.execute(sa.insert(TABLE).values(job_columns_for("shop", "jobs", b"", name="order")[1]))
+    await shop.flush()
+    status = await shop.status()
+    assert (status.unsent, ["name=nobody" in error for error in status.errors.values()]) == (1, [True])

@@ -102,7 +102,7 @@ async def test_http_lists_steps_and_sends_a_value(flow):
     )
 
     assert [(await send("other", None)).status_code for _ in range(2)] == [204, 204]
-    assert problem(await send("other", 1)) == (409, "invalid-step")
+    assert (await send("other", 1)).status_code == 204, "the name may turn out to be a mailbox"
     assert problem(await send("\n", 1)) == (400, "invalid-argument")
     assert problem(await send("large", "x" * 2**19)) == (413, "record-too-large")
     assert (await send("approval", {"cents": 5})).status_code == 204

@@ -56,6 +56,18 @@ async def test_job_url_works_on_another_gateway(site: Site) -> None:
         assert (await http.post(JOBS, content=b"x")).headers["location"].startswith("/mq/v1/job?id=")
 
 
+async def test_routes_find_a_job_by_name(site: Site) -> None:
+    by_name = {"id": f"{TOPIC}~name=a/1"}
+    assert problem(await site.http.delete("/v1/job", params=by_name))[1] == "unknown-job"
+    first, again = [(await site.http.post(f"{JOBS}?name=a/1", content=b"x")).json() for _ in range(2)]
+    assert again == first | {"duplicate": True}
+    for value in (1, 2):
+        body = {"name": "answer", "value": value, "dedup_id": "event"}
+        assert (await site.http.post("/v1/job/values", params=by_name, json=body)).status_code == 204
+    outcome = (await site.http.get("/v1/job", params=by_name)).json()
+    assert (outcome["state"], len(outcome["steps"])) == ("ready", 1)
+
+
 async def test_unique_name_returns_the_unfinished_job(site: Site) -> None:
     first, again = [(await site.http.post(f"{JOBS}?unique=sync&key=k", content=b"x")).json() for _ in range(2)]
     assert again == first | {"duplicate": True}

@@ -39,6 +39,7 @@ EXEMPT = {
     ),
     "It encodes values, and makes the untyped call, which is a step.": (
         "AsyncFunction", "BlockingFunction", "Function", "PlainFunction",
+        "BlockingFunctionJob", "FunctionJob",
         "App client run",
         "Context progress",
         "JobTopic request submit submit_batch",

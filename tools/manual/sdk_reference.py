@@ -18,7 +18,10 @@ HIDDEN_PARAMETERS = ("self", "cls")
 PARAMETERS = ("Parameter", "Description")
 SIGNATURE_WIDTH = 100
 CONSTRUCTED = ("Codec", "Database")  # with errors, the classes whose constructors applications call
-DESCRIBED_ELSEWHERE = {"TopicSettings": "[Topics](../guides/topics.md#settings) describes each of them."}
+DESCRIBED_ELSEWHERE = {
+    "TopicSettings": "[Topics](../guides/topics.md#settings) describes each of them.",
+    "BlockingFunctionJob": "It has the same methods.",
+}
 COMMON_PARAMETERS = {  # described once, at the top of the page
     "topic": "The topic.",
     "group": "The consumer group.",
@@ -60,7 +63,13 @@ class Sources:
                 parent = self.find(base.canonical_path)
                 assert isinstance(parent, griffe.Class), base
                 members |= self.members(parent)
-        return members | {name: one for name, one in kind.members.items() if isinstance(one, griffe.Object)}
+        own = {name: one for name, one in kind.members.items() if isinstance(one, griffe.Object)}
+        # A method that overrides another without a docstring has nothing to add.
+        return members | {
+            name: one
+            for name, one in own.items()
+            if one.docstring or name == "__init__" or name not in members or not one.is_function
+        }
 
     def _module(self, name: str) -> griffe.Module:
         if name not in self._modules:

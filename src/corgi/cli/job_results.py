@@ -163,10 +163,19 @@ def result(
     return _print_result(_look_up(job, wait, cluster), output)
 
 
-def send(job: str, name: str, /, *, value: str, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def send(
+    job: str,
+    name: str,
+    /,
+    *,
+    value: str,
+    dedup_id: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Send a value to a job that waits for it, or will.
 
-    Only the first value for each name counts, and repeating it is harmless.
+    A wait takes the first value for its name, and a mailbox takes each.
 
     Example: corgi job send "$JOB" approval --value true
 
@@ -180,6 +189,8 @@ def send(job: str, name: str, /, *, value: str, cluster: ClusterOption = None, o
         The name that the job passes to wait_for.
     value
         The value, as JSON.
+    dedup_id
+        A repeated ID counts once.
     """
     import msgspec
 
@@ -190,7 +201,7 @@ def send(job: str, name: str, /, *, value: str, cluster: ClusterOption = None, o
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         hint = "a text needs double quotes, as in --value '\"yes\"'"
         raise CorgiError("invalid-argument", f"--value must be JSON, not {value!r:.100}", hint=hint) from error
-    call(cluster, lambda mq: send_or_refuse(mq.job(job), name, decoded))
+    call(cluster, lambda mq: send_or_refuse(mq.job(job), name, decoded, dedup_id))
     report_done(output, {"id": job, "name": name}, f"sent {name} to {job}")
     return Exit.OK
 

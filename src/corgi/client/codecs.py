@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from math import isfinite
 from numbers import Integral, Real
@@ -82,9 +83,16 @@ def codec_for(type_: type[V], format_: Format) -> Codec[V]:
     return _TypedCodec(type_, format_)
 
 
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """An earlier result of ``encode_undeclared``, which passes through it unchanged."""
+
+    data: bytes
+
+
 def encode_undeclared(value: object) -> bytes:
     """Return the JSON of a value whose type only its reader declares. Raises "codec"."""
-    return _undeclared().encode(value)
+    return value.data if isinstance(value, Encoded) else _undeclared().encode(value)
 
 
 class _TypedCodec(Codec[V]):

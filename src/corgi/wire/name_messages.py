@@ -42,7 +42,7 @@ class ClaimName(WireRequest, frozen=True, array_like=True, gc=False):
         step: "reserve" makes a reservation unless there is one, and "clear" removes any. If the partition still has
             the ``reservation``, "submit" stores the job in the payload with the name, and "add" names a stored job.
         token: The job's token.
-        offset: For "add", the job's offset.
+        offset: In each step of a claim that ends with "add", the job's offset.
         due_ms: For "submit", the due time of a delayed job. If it is -1, ``delay_ms`` applies, unless that is -1 too.
     """
 

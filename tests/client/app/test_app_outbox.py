@@ -64,15 +64,23 @@ async def test_asynchronous_outbox(corgi_embedded, engine):
         assert job.message.header("corgi-argument-type")
         return 2 * order.pieces
 
+    @app.job()
+    async def ask(job: corgi.Context) -> Order:
+        return await job.wait_for("order", Order, timeout=None)
+
     database = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
     async with AsyncStoredOutbox(database, TABLE, producer="shop", relay=False) as app.outbox:
         async with AsyncSession(database) as session, session.begin():
             job_id = await bill.submit_in(session, Order(2))
+            await ask.job(await ask.submit_in(session, name="question")).send_in(session, "order", Order(5))
+            with pytest.raises(corgi.CorgiError, match=r"await function\.job"):
+                ask.sync.named("question").send_in(session, "order", Order(5))
             with pytest.raises(corgi.CorgiError, match="await function"):
                 bill.sync.submit_in(session, Order(2))
         await corgi_embedded.run_until_idle(app)
     await database.dispose()
     assert await bill.job(job_id).result(PATIENCE_S) == 4
+    assert await ask.named("question").result(PATIENCE_S) == Order(5)
 
 
 async def test_refused_call_inserts_nothing(engine, app):

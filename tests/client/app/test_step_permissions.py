@@ -138,3 +138,17 @@ async def test_call_needs_the_right_to_publish(users):
         failure = await failure_of(job)
     assert "permission-denied" in failure.error
     assert await users["admin"].topics.offsets(CHILD) == {0: 0}
+
+
+async def test_worker_names_its_job_without_the_right_to_publish(users):
+    app = corgi.App("shop")
+
+    @app.job("order", attempts=1)
+    async def order(job: corgi.Context) -> None:
+        await job.add_name("reference")
+
+    await users["web"].submit(FLOW, None)
+    await app.run(users["lone-worker"], until_idle=True)
+    assert (await users["web"].named(FLOW, "reference").status()).state == "succeeded"
+    assert (await error_of(users["lone-worker"].submit(FLOW, None, name="n"))).code == "permission-denied"
+    assert (await error_of(users["stranger"].named(FLOW, "reference").status())).code == "permission-denied"

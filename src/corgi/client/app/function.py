@@ -31,7 +31,7 @@ from corgi.client.publish.publishing import Key, check_items, pair_of
 from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import JobAddress, named, parse_id
 from corgi.client.results.job import JobStatus, SubmittedJob
-from corgi.client.results.outbox_jobs import OutboxJobOptions
+from corgi.client.results.outbox_jobs import OutboxJobOptions, OutboxValue
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
 
 A = TypeVarTuple("A")  # the type of the argument, if there is one
@@ -117,7 +117,7 @@ class Function(Callee[*A, R]):
         Args:
             transaction: A session or connection of SQLAlchemy or, for `sync.submit_in`, also `django.db.connection`.
             *argument: The function's argument.
-            **options: `key`, `headers`, `partition` and `expires`, as for `Corgi.submit`.
+            **options: Those of `StoredOutbox.submit`.
 
         Raises:
             CorgiError: `codec` as for `submit`, or `invalid-argument` unless the app has an `AsyncStoredOutbox`.
@@ -157,7 +157,7 @@ class Function(Callee[*A, R]):
         callback = self._app._declaration_of(then.topic) if isinstance(then, Message) else None
         return await self._send(lambda mq, _: mq._batches.submit(self.topic, encoded, decode, options), None, callback)
 
-    def job(self, id: str) -> SubmittedJob[R]:
+    def job(self, id: str) -> FunctionJob[R]:
         """Resume a job of this function, in any process. This sends no request.
 
         Raises:
@@ -166,11 +166,11 @@ class Function(Callee[*A, R]):
         address = parse_id(id)
         if address.topic != self.topic:
             raise CorgiError("invalid-argument", f"the job {id} belongs to {address.topic}, not to {self.topic}")
-        return _ResumedJob(self._app, address, self._signature.result.decode)
+        return FunctionJob(self._app, address, self._signature.result.decode)
 
-    def named(self, name: str) -> SubmittedJob[R]:
-        """Like `job`, for the job that has this name. Its state is "unknown" while none has."""
-        return _ResumedJob(self._app, named(self.topic, name), self._signature.result.decode)
+    def named(self, name: str) -> FunctionJob[R]:
+        """Like `job`, by a name."""
+        return FunctionJob(self._app, named(self.topic, name), self._signature.result.decode)
 
     def message(self, *argument: *A, key: Key = None) -> Message[bytes]:
         """Return a message that calls this function once it is published, such as the callback of a batch."""
@@ -297,13 +297,13 @@ class BlockingFunction(Generic[*A, R]):
         )
         return BlockingBatch(thread, batch)
 
-    def job(self, id: str) -> BlockingJob[R]:
+    def job(self, id: str) -> BlockingFunctionJob[R]:
         """Like `Function.job`."""
-        return BlockingJob(self._function._app._link().thread(), self._function.job(id))
+        return BlockingFunctionJob(self._function.job(id))
 
-    def named(self, name: str) -> BlockingJob[R]:
+    def named(self, name: str) -> BlockingFunctionJob[R]:
         """Like `Function.named`."""
-        return BlockingJob(self._function._app._link().thread(), self._function.named(name))
+        return BlockingFunctionJob(self._function.named(name))
 
 
 class _Deadline:
@@ -330,8 +330,8 @@ class _Deadline:
             raise CorgiError(error.code, error.message, hint=error.hint, in_doubt=False) from error.__cause__
 
 
-class _ResumedJob(SubmittedJob[R]):
-    """A handle that connects when it is used."""
+class FunctionJob(SubmittedJob[R]):
+    """A `SubmittedJob` from `Function.job` or `Function.named`. It connects when it is used."""
 
     def __init__(self, app: Owner, address: JobAddress, decode: Callable[[bytes], R]) -> None:
         super().__init__(cast("Any", None), address, decode)
@@ -354,6 +354,24 @@ class _ResumedJob(SubmittedJob[R]):
     async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
         return await (await self._connected()).send(name, value, dedup_id=dedup_id)
 
+    async def send_in(self, transaction: Any, name: str, value: object, /, *, dedup_id: str | None = None) -> None:
+        """Like `send`, through the app's outbox, with the errors of `Function.submit_in`."""
+        outbox = checked_outbox(self._app.outbox, is_async=True, call="send_in")
+        await outbox._send(transaction, OutboxValue.of(self._address, name, value, dedup_id))
+
     async def _connected(self) -> SubmittedJob[R]:
         mq = await self._app._link().client()
         return SubmittedJob(mq._submitter.watch, self._address, self._decode)
+
+
+class BlockingFunctionJob(BlockingJob[R]):
+    """A `FunctionJob` for blocking code."""
+
+    def __init__(self, job: FunctionJob[R]) -> None:
+        super().__init__(job._app._link().thread(), job)
+        self._app = job._app
+
+    def send_in(self, transaction: Any, name: str, value: object, /, *, dedup_id: str | None = None) -> None:
+        """Like `FunctionJob.send_in`, with a synchronous outbox."""
+        outbox = checked_outbox(self._app.outbox, is_async=False, call="send_in")
+        outbox._send(transaction, OutboxValue.of(self._job._address, name, value, dedup_id))

@@ -58,7 +58,7 @@ class SubmitApi(Publisher):
         return SubmittedJob(self._submitter.watch, parse_id(id), bytes)
 
     def named(self, topic: str, name: str) -> SubmittedJob[bytes]:
-        """Like `job`, for the job of a topic that has this name. Its state is "unknown" while none has."""
+        """Like `job`, by a name. The state is "unknown" while no job has it."""
         return SubmittedJob(self._submitter.watch, named(topic_name(topic), name), bytes)
 
     async def request(

@@ -45,9 +45,9 @@ class JobAddress(NamedTuple):
     @property
     def id(self) -> str:
         query = self.query
+        if isinstance(query, ByName):
+            return f"{self.topic}~name={query.name}"
         if self.partition == ANY_PARTITION:
-            if isinstance(query, ByName):
-                return f"{self.topic}~name={query.name}"
             return f"{self.topic}~{query.token.decode()}"
         if query.timer:
             return f"{self.topic}/{self.partition}/{query.timer.hex()}~{query.token.decode()}~{query.due_ms}"

@@ -10,9 +10,7 @@ from msgspec.structs import replace
 from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header, encode_batch
-from corgi.client.arguments import Duration, Time
 from corgi.client.core.routing import TopicRoute
-from corgi.client.publish.timers import due_time
 from corgi.client.results.ids import JobAddress
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of, time_left
@@ -58,14 +56,15 @@ async def submit_named(
     name: str,
     token: bytes,
     fields: tuple[bytes | None, bytes | None, Sequence[Header]],
-    *,
     partition: int | None,
-    delay: Duration | None,
-    deliver_at: Time | None,
+    due: tuple[int, int],
     timeout_s: float = 0.0,
 ) -> JobAddress:
-    """Store a key, a value and headers as a job, unless the name is in use. Return the job that has the name."""
-    delay_ms, due_ms = due_time(delay, deliver_at)
+    """Store a key, a value and headers as a job, unless the name is in use. Return the job that has the name.
+
+    ``due`` is a result of ``due_time``.
+    """
+    delay_ms, due_ms = due
     batch = encode_batch([(*fields, int(shell.wall() * 1000) + delay_ms if due_ms < 0 else due_ms)])
     partition = partition_of_id(route, name.encode(), fields[0], partition)  # so that claims without a key meet
     request = ClaimName(route.topic, partition, name, "submit", token, due_ms=due_ms, delay_ms=delay_ms or -1)

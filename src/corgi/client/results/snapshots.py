@@ -59,9 +59,9 @@ def notable_children(step: JobStep, limit: int) -> list[tuple[int, JobChild]]:
     return sorted(ranked[:limit], key=lambda pair: pair[0])
 
 
-async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object) -> None:
+async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object, dedup_id: str | None = None) -> None:
     """Like ``job.send``, but raise "job-over" or "invalid-step" if the job does not get the value."""
-    if await job.send(name, value):
+    if await job.send(name, value, dedup_id=dedup_id):
         return
     if (await job.status()).ended:
         raise CorgiError("job-over", "the job has already ended", hint="its status shows how")

@@ -22,7 +22,7 @@ from corgi.client.publish.direct import can_be_read_again
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Key, Publisher, Value
-from corgi.client.publish.timers import Timer, timer_parts
+from corgi.client.publish.timers import Timer, due_time, timer_parts
 from corgi.client.results.debouncing import submit_debounced
 from corgi.client.results.ids import JobAddress, job_name, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
@@ -121,12 +121,12 @@ class Submitter:
             headers.append((job_results.REQUEST, b"true"))
         if options:
             check_job_options(topic, route.settings, priority, expires=expires is not None)
+            if options.get("name") is not None:
+                return await self._submit_named(route, value, decode, options, headers)
             if options.get("debounce") is not None or options.get("debounce_max") is not None:
                 address = await submit_debounced(self._shell, route, value, headers, options)
                 return SubmittedJob(self.watch, address, decode)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
-        if options.get("name") is not None:
-            return await self._submit_named(route, value, decode, options, headers)
         if options.get("unique") is not None:
             return await self._submit_unique(topic, value, decode, options, headers, once)
         if options.get("replace", False) is not False:
@@ -255,11 +255,9 @@ class Submitter:
             raise CorgiError("invalid-argument", f"name cannot be combined with {' or '.join(others)}", hint=hint)
         token, timeout = job_results.token_of(headers) or b"", options.get("timeout")
         fields = as_bytes(options.get("key"), "key"), as_bytes(value, "value"), with_current_trace(headers) or []
-        holder = await submit_named(
-            self._shell, route, job_name(options["name"]), token, fields, partition=options.get("partition"),
-            delay=options.get("delay"), deliver_at=options.get("deliver_at"),
-            timeout_s=0.0 if timeout is None else seconds(timeout, "timeout"),
-        )  # fmt: skip
+        name, due = job_name(options["name"]), due_time(options.get("delay"), options.get("deliver_at"))
+        timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
+        holder = await submit_named(self._shell, route, name, token, fields, options.get("partition"), due, timeout_s)
         return SubmittedJob(self.watch, holder, decode, duplicate=holder.query.token != token)
 
     async def _submit_unique(

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 import sqlalchemy as sa
 
 from corgi import CorgiError
-from corgi._internal import OutboxJobOptions
+from corgi._internal import OutboxJobOptions, OutboxValue
 from corgi.contrib.jobs import Connection, ProcessClient
 from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flushed_connection
 from corgi.contrib.sqlalchemy.outbox import OutboxOptions, check_transaction
 from corgi.contrib.sqlalchemy.stored_table import StoredTable
 from corgi.contrib.stored_outbox.relay import Relay, drain
-from corgi.contrib.stored_outbox.rows import OutboxStatus, columns_for, job_columns_for
+from corgi.contrib.stored_outbox.rows import OutboxStatus, columns_for, job_columns_for, value_columns_for
 from corgi.contrib.stored_outbox.statements import Statements
 from corgi.contrib.stored_outbox.threaded import ThreadedRelay, transact_in_thread
 
@@ -121,7 +121,8 @@ class StoredOutbox:
             transaction: The connection or the ORM session that runs the transaction.
             topic: A topic with `results`. The row waits until it exists.
             value: The job's value.
-            **options: `key`, `headers`, `partition`, `priority` and `expires`, as for `Corgi.submit`.
+            **options: `key`, `headers`, `partition`, `priority`, `expires`, `delay`, `deliver_at` and `name`, as for
+                `Corgi.submit`.
 
         Returns:
             The job's ID, for `Corgi.job`. Its state is "unknown" until a relay has sent the row.
@@ -137,6 +138,9 @@ class StoredOutbox:
         """Read the backlog from the database. This needs neither `start` nor the cluster."""
         with self._begin() as statements:
             return statements.status()
+
+    def _send(self, transaction: sa.Connection | Session | scoped_session[Any], value: OutboxValue) -> None:
+        self._add(transaction, value_columns_for(self._table.producer, value))
 
     def _add(self, transaction: sa.Connection | Session | scoped_session[Any], columns: Mapping[str, Any]) -> None:
         check_transaction(transaction)
@@ -232,6 +236,11 @@ class AsyncStoredOutbox:
     async def status(self) -> OutboxStatus:
         """Like `StoredOutbox.status`."""
         return await self._transact(Statements.status)
+
+    async def _send(
+        self, transaction: AsyncConnection | AsyncSession | async_scoped_session[Any], value: OutboxValue
+    ) -> None:
+        await self._add(transaction, value_columns_for(self._table.producer, value))
 
     async def _add(
         self, transaction: AsyncConnection | AsyncSession | async_scoped_session[Any], columns: Mapping[str, Any]

@@ -15,6 +15,8 @@ step 3 marks the rows again that were sent since.
 If a relay stops after step 1, the cluster checks with another one. That appends a fence to the journal, so that a later
 claim is invalid, and rolls the batch back unless it finds a valid one.
 
+A named job, a delayed job or a value for a job is a request instead of a part of a batch; see ``requests``.
+
 Invariants:
 
 - A batch is committed only after a valid claim, and rolled back only if it can never have one. So a marked batch that

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import takewhile
 from math import inf
 from typing import Any, TypeVar
 
@@ -19,7 +20,7 @@ from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of, retrieve_exception
 from corgi.base.backoff import Backoff
 from corgi.contrib.jobs.connection import Connection, is_transient
-from corgi.contrib.stored_outbox.rows import Lane, first_partition
+from corgi.contrib.stored_outbox.rows import MESSAGE_FAULTS, Lane, first_partition
 from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact, Witness
 from corgi.contrib.stored_outbox.statements import RUN_ROWS_MAX, Run, Statements
 
@@ -37,7 +38,6 @@ DISCONNECT_S = 0.5  # for closing the client, if the messages have used up CLOSE
 WARNING_INTERVAL_S = 60.0
 LANES_MAX = 500  # including those that wait for a retry
 RUNS_MAX = 32  # in memory at once
-MESSAGE_FAULTS = frozenset(("invalid-argument", "invalid-record", "record-too-large", "unknown-partition"))
 T = TypeVar("T")
 
 
@@ -121,6 +121,8 @@ class Relay:
             if self._loop.time() >= release_at:
                 pause_s = await self._release_next()
                 release_at = self._loop.time() + pause_s
+            if early := runs.early.take_due(self._loop.time()):
+                await self._transact(partial(Statements.release, ids=early))
             started_at = self._loop.time()
             await self._start_lanes(mq, runs)
             if self._failing:  # each poll reads past their rows, which grow in number during an outage
@@ -154,7 +156,9 @@ class Relay:
             if lane not in self._lanes and len(self._lanes) < LANES_MAX:
                 self._lanes[lane] = asyncio.create_task(self._drain(mq, runs, lane))
                 self._lanes[lane].add_done_callback(partial(self._lane_ended, lane))
-        if not waiting:
+        if not waiting and flushes and runs.early.hurry(self._loop.time()):
+            self.expected.set()
+        elif not waiting:
             for done in flushes:
                 self._flushes.remove(done)
                 done.set()
@@ -208,13 +212,17 @@ class Relay:
 
     async def _send(self, mq: Corgi, runs: Runs, lane: Lane, run: Run) -> bool:
         """Send a run, or return False if its lane is not a partition of the topic."""
-        if self._ensure_topic is not None:
+        is_request = run.rows[0].is_request
+        run = run._replace(rows=list(takewhile(lambda row: row.is_request == is_request, run.rows)))
+        if self._ensure_topic is not None and not is_request:
             await self._ensure_topic(mq, lane.topic, run.rows)
         route = await prepared_messages_of(mq).route(lane.topic)
         self._partitions[lane.topic] = route.partitions
         if route.partitions != lane.partitions:
             return False
-        if run.mark is None:
+        if is_request:
+            await runs.send_requests(run, route, lane.partition)
+        elif run.mark is None:
             partition, rows = first_partition(run.rows, route, lane)
             await runs.send(run._replace(rows=rows), route, partition)
         else:

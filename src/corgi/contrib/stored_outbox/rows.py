@@ -6,6 +6,8 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
   murmur2, because a row is written without asking the cluster for the topic's partitioner.
 - ``after_id``: a row that must be sent first, in any topic. A submitted job has ``IDENTITY_ID``. That row is never
   deleted, so a relay of release 0.8.0, which cannot record the job's position, never sends the job.
+- ``headers``: a list or, for a row that is sent as a request (``requests``), a map. A relay of a release before 0.11.0
+  cannot decode that, so it never publishes the row as a plain message.
 - ``error``: the last refusal.
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
 - ``journal_offset``: with ``origin``, a producer's ``Position``. It is stored in a row with a negative ``id``, whose
@@ -28,10 +30,13 @@ from corgi import CorgiError
 from corgi._internal import (
     Headers,
     OutboxJobOptions,
+    OutboxValue,
     TopicRoute,
     as_bytes,
     between,
+    due_time,
     job_headers,
+    named,
     topic_name,
     unlocated,
     with_current_trace,
@@ -44,7 +49,30 @@ from corgi.base.records import Header
 TABLE: Final = "corgi_stored_outbox"
 IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 MESSAGE_BYTES_MAX = 8_000_000  # key, value and headers; it fits a prepared batch
+_SMALL_MAP = 0x8  # the first four bits of a map in MessagePack
+MESSAGE_FAULTS = frozenset(("invalid-argument", "invalid-record", "record-too-large", "unknown-partition"))
+
+
+class JobRequest(msgspec.Struct, frozen=True, tag="job"):
+    """A named job. A delayed one without a name has its token as one. ``delay_ms`` counts from its ``created_ms``."""
+
+    name: str
+    headers: list[Header]
+    delay_ms: int
+    due_ms: int
+
+
+class ValueRequest(msgspec.Struct, frozen=True, tag="value"):
+    """The fields of an ``OutboxValue`` that have no column."""
+
+    job_id: str
+    name: str
+    supplement: bytes
+    dedup_id: str
+
+
 _decode_headers = msgspec.msgpack.Decoder(list[Header]).decode
+_decode_request = msgspec.msgpack.Decoder(JobRequest | ValueRequest).decode
 
 
 @dataclass(frozen=True)
@@ -74,9 +102,18 @@ class Row(NamedTuple):
     headers: bytes | None
     created_ms: int
     partition_number: int | None
+    slot: int
+
+    @property
+    def is_request(self) -> bool:
+        return bool(self.headers and self.headers[0] >> 4 == _SMALL_MAP)
 
     def header_list(self) -> list[Header]:
         return _decode_headers(self.headers) if self.headers else []
+
+    def request(self) -> JobRequest | ValueRequest:
+        request: JobRequest | ValueRequest = _decode_request(self.headers or b"")
+        return request
 
 
 class Mark(NamedTuple):
@@ -148,7 +185,36 @@ def job_columns_for(
     headers = job_headers(options.get("headers"), options.get("priority"), options.get("expires"))
     headers.append((job_results.TOKEN, token))
     columns = _columns(producer, topic, value, options.get("key"), options.get("partition"), headers)
-    return unlocated(columns["topic"], token).id, columns | {"after_id": IDENTITY_ID}
+    name, due = options.get("name"), due_time(options.get("delay"), options.get("deliver_at"))
+    if name is None and due == (0, -1):
+        return unlocated(columns["topic"], token).id, columns | {"after_id": IDENTITY_ID}
+    name = token.decode() if name is None else name
+    job_id = named(columns["topic"], name).id
+    if columns["message_key"] is None:  # so that the first row with a name gets it
+        columns["slot"] = _slot(job_id.encode())
+    request = JobRequest(name, _decode_headers(columns["headers"]), *due)
+    return job_id, columns | {"headers": msgspec.msgpack.encode(request)}
+
+
+def value_columns_for(producer: str, value: OutboxValue) -> dict[str, Any]:
+    """Return the columns of a value's row. If it is refused, it holds back only the values for the same wait."""
+    request = ValueRequest(value.job_id, value.name, value.supplement, value.dedup_id)
+    columns = _columns(producer, value.topic, value.data, _key_of(request), None, [])
+    return columns | {"headers": msgspec.msgpack.encode(request), "slot": _slot(value.job_id.encode())}
+
+
+def redirected(row: Row, request: ValueRequest, job_id: str) -> Row:
+    """Return a value's row with another ID of its job."""
+    request = msgspec.structs.replace(request, job_id=job_id)
+    return row._replace(message_key=_key_of(request), headers=msgspec.msgpack.encode(request))
+
+
+def _key_of(request: ValueRequest) -> bytes:
+    return f"{request.job_id}\n{request.name}".encode()
+
+
+def _slot(key: bytes) -> int:
+    return murmur2(key) & 0x7FFF_FFFF
 
 
 def job_tokens(rows: Sequence[Row]) -> list[bytes]:
@@ -173,7 +239,7 @@ def _columns(
         "message_value": raw_value,
         "created_ms": int(time.time() * 1000),
         "token": token,
-        "slot": (token if raw_key is None else murmur2(raw_key)) & 0x7FFF_FFFF,
+        "slot": token & 0x7FFF_FFFF if raw_key is None else _slot(raw_key),
     }
     if partition is not None:
         columns["partition_number"] = between(partition, "partition", 0, PARTITIONS_MAX)

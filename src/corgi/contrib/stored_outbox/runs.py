@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from secrets import token_hex
 from typing import Protocol, TypeVar
 
@@ -17,6 +18,7 @@ from corgi._internal import (
     Draft,
     TopicRoute,
     check_outbox_jobs,
+    check_outbox_requests,
     history_of,
     prepared_messages_of,
     record_outbox_jobs,
@@ -24,6 +26,7 @@ from corgi._internal import (
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
 from corgi.contrib.stored_outbox.journal import Journal
+from corgi.contrib.stored_outbox.requests import EarlyValues, send_requests, timed_suffix
 from corgi.contrib.stored_outbox.rows import Claim, ClaimPage, Mark, Position, Row, job_tokens
 from corgi.contrib.stored_outbox.statements import Applied, Run, Statements
 
@@ -75,6 +78,7 @@ class Runs:
     """Sends runs through one client. After an exception, the rows are read and sent again."""
 
     def __init__(self, mq: Corgi, transact: Transact, producer: str, identity: str, witness: Witness) -> None:
+        self.early = EarlyValues()
         self._witness = witness
         self._mq = mq
         self._prepared = prepared_messages_of(mq)
@@ -131,6 +135,29 @@ class Runs:
             text = "the topic or the cluster was replaced while this message was being sent"
             hint = "set the row's run_id to NULL to send it again, or delete the row"
             await self.refuse(rows, CorgiError("outcome-unknown", text, hint=hint), hold=True)
+
+    async def send_requests(self, run: Run, route: TopicRoute, partition: int) -> None:
+        """Send rows that are requests, and mark them first. Raises OvertakenError if another relay was faster."""
+        rows, mark = run.rows, run.mark
+        if mark is None:
+            await check_outbox_requests(self._mq, route, partition)  # so that no mark grows old during a refusal
+            run_id = f"{self._identity}-{rows[0].token}-{run.base.offset}-{timed_suffix()}"
+            mark = Mark(run_id, self._history, int(route.topic), partition)
+            claim = Claim(mark, [row.id for row in rows], [row.token for row in rows])
+            if not await self._is_marked_at(await self._journal.claim(run.base, claim), run_id, claim.ids):
+                raise OvertakenError
+        outcomes = await send_requests(self._mq, rows, route, mark)
+        if outcomes.sent:
+            await self._transact(lambda table: table.delete(outcomes.sent, mark))
+        for row, error in outcomes.refused:
+            is_new = await self._transact(partial(Statements.hold_request, row=row))
+            now = asyncio.get_running_loop().time()
+            if not (is_new and error.code == "unknown-job" and self.early.wait(row.id, now)):
+                await self.refuse([row], error, hold=True)
+        if outcomes.error is not None:
+            raise outcomes.error
+        if outcomes.refused and not outcomes.is_stale:  # the next attempt gets a new mark
+            await self._transact(lambda table: table.unmark_rows(rows, mark))
 
     async def answer(self, check: Check) -> None:
         """Settle an abandoned batch of this table, unless it has a mark. The lanes commit those.

@@ -177,6 +177,17 @@ class Statements:
         held = "slot" if hold else "held_slot"
         self._write(f"UPDATE {self._by_id} SET error = :error, held_slot = {held} WHERE {_these(rows)}", error=error)
 
+    def unmark_rows(self, rows: Sequence[Row], mark: Mark) -> None:
+        statement = f"UPDATE {self._by_id} SET run_id = NULL WHERE {_these(rows)} AND run_id = :run_id"
+        self._write(statement, run_id=mark.run_id)
+
+    def hold_request(self, row: Row) -> bool:
+        """Hold a row, with the key and the request that it has now. Return whether it has no error."""
+        changes = "held_slot = slot, message_key = :message_key, headers = :headers"
+        statement = f"UPDATE {self._by_id} SET {changes} WHERE id = {row.id:d} AND token = {row.token:d}"
+        self._write(statement, message_key=row.message_key, headers=row.headers)
+        return bool(self._read(f"SELECT 1 FROM {self._table} WHERE id = {row.id:d} AND error IS NULL"))
+
     def release(self, ids: Sequence[int]) -> None:
         self._write(f"UPDATE {self._by_id} SET held_slot = NULL WHERE {_among(ids)}")
 

@@ -110,10 +110,12 @@ class SentValue(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         name: The name that the job passes to `wait_for`.
         value: Any JSON, of at most 512 KiB.
+        dedup_id: A repeated ID counts once.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
     value: Any
+    dedup_id: str | None = None
 
 
 class BatchItem(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -254,10 +256,10 @@ async def cancel_submitted_job(mq: Client, job_id: JobId) -> None:
 async def send_value(mq: Client, job_id: JobId, data: JSONBody[SentValue]) -> None:
     """Send a value to a job
 
-    The right to publish is enough. Repeating the request is harmless. The error is `job-over` if the job has ended
-    without this value, and `invalid-step` if it was sent another one under this name.
+    The right to publish is enough. Repeating the request with a `dedup_id` is harmless. The error is `job-over` if the
+    job has ended without this value, and `invalid-step` if it was sent another one under this name.
     """
-    await send_or_refuse(mq.job(job_id), data.name, data.value)
+    await send_or_refuse(mq.job(job_id), data.name, data.value, data.dedup_id)
 
 
 @post("/topics/{topic:str}/results", status_code=204, opt={"raw_value": True})

@@ -46,7 +46,7 @@ from corgi.wire.name_messages import ClaimName, ClaimNameReply, FindName, FindNa
 def _may_claim(check: Check, message: ClaimName, _: memoryview) -> None:
     """Require the right to publish. A worker may name a stored job without it."""
     name = check.name_of(message.topic)
-    if message.step == "submit" or check.caller.has(Operation.WRITE, Kind.TOPIC, name):
+    if message.step == "submit" or message.offset < 0 or check.caller.has(Operation.WRITE, Kind.TOPIC, name):
         check.manages(message.topic)
     else:
         check.topic_id(Operation.READ, message.topic)

@@ -401,7 +401,7 @@ class CorgiForwarders:
         return SubmittedJob(self._thread, self._thread.call_sync(lambda: self._mq.job(id)))
 
     def named(self, topic: str, name: str) -> SubmittedJob[bytes]:
-        """Like `job`, for the job of a topic that has this name. Its state is "unknown" while none has."""
+        """Like `job`, by a name. The state is "unknown" while no job has it."""
         return SubmittedJob(self._thread, self._thread.call_sync(lambda: self._mq.named(topic, name)))
 
     def request(

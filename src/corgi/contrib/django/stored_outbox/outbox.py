@@ -18,13 +18,13 @@ from django.apps import apps
 from django.db import connections, transaction
 
 from corgi import Corgi, CorgiError
-from corgi._internal import OutboxJobOptions, prepared_messages_of
+from corgi._internal import OutboxJobOptions, OutboxValue, prepared_messages_of
 from corgi.contrib.django.outbox.search_path import check_relayed, oid_of, unpooled
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
 from corgi.contrib.jobs.results import EXPIRES_AT
 from corgi.contrib.jobs.topics import creating
 from corgi.contrib.stored_outbox.relay import drain
-from corgi.contrib.stored_outbox.rows import TABLE, OutboxStatus, Row, job_columns_for, job_tokens
+from corgi.contrib.stored_outbox.rows import TABLE, OutboxStatus, Row, job_columns_for, job_tokens, value_columns_for
 from corgi.contrib.stored_outbox.statements import Result, Statements
 from corgi.contrib.stored_outbox.threaded import ThreadedRelay, transact_in_thread
 
@@ -53,13 +53,19 @@ class StoredOutbox:
         self, connection: Any, topic: str, value: bytes | str | None, **options: Unpack[OutboxJobOptions]
     ) -> str:
         """Insert a job in the transaction of a Django connection, and return its ID. The rest is as for SQLAlchemy."""
+        job_id, columns = job_columns_for(self.producer, topic, value, **options)
+        self._insert(connection, columns)
+        return job_id
+
+    def _send(self, connection: Any, value: OutboxValue) -> None:
+        self._insert(connection, value_columns_for(self.producer, value))
+
+    def _insert(self, connection: Any, columns: Mapping[str, Any]) -> None:
         if getattr(connection, "alias", None) != self._alias:
             text = f"the outbox needs django.db.connections[{self._alias!r}], not {connection!r:.100}"
             raise CorgiError("invalid-argument", text)
-        job_id, columns = job_columns_for(self.producer, topic, value, **options)
         with self._inserting(lambda: None) as rows:
             rows.create(**columns)
-        return job_id
 
     @contextmanager
     def _inserting(self, committed: Callable[[], object]) -> Iterator[Any]:

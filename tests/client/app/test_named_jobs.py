@@ -138,7 +138,7 @@ async def test_name_lasts_as_long_as_its_job_and_the_result(virtual_cluster):
 async def test_refused_names_store_nothing(virtual_cluster, monkeypatch):
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("jobs", kind="tasks")
-        for options in ({"name": ""}, {"name": 7}, {"name": "x" * 191}, {"name": "n", "unique": "u"}):
+        for options in ({"name": ""}, {"name": 7}, {"name": "x" * 191}, {"name": "n", "debounce": "1s"}):
             assert (await error_of(mq.submit("jobs", b"", **options))).code == "invalid-argument"
         monkeypatch.setattr(levels, "JOB_NAMES", levels.NEWEST + 1)
         assert (await error_of(mq.submit("jobs", b"", name="n"))).code == "unsupported-version"
