@@ -28,7 +28,7 @@ pytestmark = pytest.mark.long
 SQLITE = "sqlite+pysqlite"
 EACH_DATABASE = [case(SQLITE), case("postgresql+psycopg"), case("mysql+pymysql")]
 EACH_DRIVER = [case(driver) for driver in (*SYNC_DRIVERS, *ASYNC_DRIVERS)]
-MYSQL_IN_CAMPAIGN = [pytest.mark.integration("mariadb"), pytest.mark.campaign]
+SERVERS_IN_CAMPAIGN = [pytest.param(*one.values, marks=[*one.marks, pytest.mark.campaign]) for one in EACH_DATABASE[1:]]
 INSERT = sa.text("INSERT INTO seats (name) VALUES (:name)")
 AT_ONCE = {"attempts": 20, "backoff": "1ms", "backoff_max": "1ms"}
 
@@ -343,7 +343,7 @@ async def test_direct_call_commits_and_stores_nothing(shop):
     assert (shop.seats, shop.rows) == (["a", "b"], 0)
 
 
-@pytest.mark.parametrize("driver", [*EACH_DATABASE[:2], pytest.param("mysql+pymysql", marks=MYSQL_IN_CAMPAIGN)])
+@pytest.mark.parametrize("driver", [case(SQLITE), *SERVERS_IN_CAMPAIGN])
 def test_django_commits_once(servers, url):
     settings = json.dumps(database_settings(url, {}))
     environment = os.environ | {"CORGI_CLUSTER": servers, "SHOP_DATABASE": settings, "SHOP_NAME": uuid4().hex}
