@@ -289,6 +289,23 @@ async def test_sweep_keeps_a_value_that_no_journal_has_yet(shop, monkeypatch):
     assert (shop.seats, shop.rows) == (["a"], 0)
 
 
+@pytest.mark.parametrize("driver", [case(SQLITE)])
+async def test_child_writes_once_in_each_life(shop, monkeypatch):
+    @shop.app.job(continues=True, **AT_ONCE)
+    async def child(name: str, job: corgi.Context) -> None:
+        await job.transaction("seat", shop.engine, book, name)
+        if name == "a":
+            kill_once(monkeypatch, is_stored=False)
+            await job.continue_as_new("b")
+
+    @shop.app.job()
+    async def parent(job: corgi.Context) -> None:
+        await job.call("child", child, "a")
+
+    assert await shop.outcome(await parent.submit()) is None
+    assert shop.seats == ["a", "b"]
+
+
 @pytest.mark.parametrize("driver", [case(SQLITE), case("postgresql+asyncpg")])
 async def test_misuse_is_final_and_writes_nothing(shop):
     def commit(connection) -> None:
