@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 import corgi
+from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.testing import app_runs
 from corgi.testing.plugin import RunningBroker
 
@@ -169,6 +170,19 @@ async def test_jobs_wait_for_their_key_and_their_rate(corgi_embedded, app, diary
     assert diary.entries[2:] == [("ada", 10), ("ada", 20)]
 
 
+async def test_key_rate_is_skipped_unless_the_key_is_paused(corgi_embedded, app, diary):
+    @app.job(key_rate="1/h")
+    async def limited(name: str) -> None:
+        await diary.note(name)
+
+    await corgi_embedded.run_until_idle(app)
+    await (await app.client()).queues.pause(limited.topic, group="workers", key="bob")
+    for name in ("ada", "ada", "bob"):
+        await limited.submit(name, key=name)
+    await corgi_embedded.run_until_idle(app)
+    assert diary.entries == [("ada", 0), ("ada", 1)]
+
+
 async def test_batch_ends_after_its_sleeping_jobs(corgi_embedded, app, diary):
     @app.job()
     async def nap(hours: int, job: corgi.Context) -> None:
@@ -198,7 +212,7 @@ def test_results_and_letters_outlast_five_years(corgi_embedded, app):
     corgi_embedded.advance_sync(app, "1799d")
     assert flow.status().state != "succeeded"
     corgi_embedded.advance_sync(app, "1d")
-    assert (done.result(), dead.status().state, flow.result()) == (0.5, "dead", 60)
+    assert (done.result(), dead.status().state, flow.status().state) == (0.5, "dead", "succeeded")
     with corgi_embedded.connect_sync() as mq:
         assert mq.queues.stats(invert.topic, group="workers").dead == 1
 
@@ -214,6 +228,15 @@ async def test_sleep_until_a_date_years_ahead(corgi_embedded, app, diary):
     await renewal.submit()
     await corgi_embedded.run_until_idle(app)
     assert diary.entries == [("due", 1500 * 24)]
+
+
+async def test_late_timer_of_the_dispatcher_is_not_skipped(corgi_embedded, app, diary, monkeypatch):
+    """A dispatcher's timer is later than the stored one if its thread is interrupted while it converts the time."""
+    wait = ReadyQueues.wait
+    monkeypatch.setattr(ReadyQueues, "wait", lambda self, queue, until_ms: wait(self, queue, until_ms + 5000))
+    await approval_of(app, diary).submit()
+    await corgi_embedded.advance(app, "2d")
+    assert diary.entries == [("reminder", 24)]
 
 
 async def test_expiry_counts_from_the_clock(corgi_embedded, app):

@@ -13,6 +13,7 @@ from corgi.base.ids import Offset
 from corgi.base.part_names import batches_name
 from corgi.broker.node.node import Node
 from corgi.broker.paxos_groups.group import Group
+from corgi.broker.queues.dispatch.queue_state import _OFFSET_SHIFT, PARKED
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.client.app.declarations import GROUP
 from corgi.core.state.index import PartitionLog
@@ -97,8 +98,7 @@ def _add_jobs(survey: Survey, node: Node, topic: str, log: PartitionLog, *, is_b
                 survey.postponed[topic, log.partition, offset] = now_ms + left_ms
             else:
                 survey.retry_ms = min(survey.retry_ms, now_ms + left_ms)
-    if (rate_ms := _rate_due_ms(consumers)) < inf:
-        survey.retry_ms = min(survey.retry_ms, now_ms + rate_ms - consumers.steady_ms())
+    survey.retry_ms = min(survey.retry_ms, now_ms + _held_back_until_ms(consumers) - consumers.steady_ms())
 
 
 def _can_deliver(consumers: GroupConsumers) -> bool:
@@ -114,12 +114,16 @@ def _can_deliver(consumers: GroupConsumers) -> bool:
     return bool(dispatch.ready_count) or dispatch.scanned_to < part.log.end
 
 
-def _rate_due_ms(consumers: GroupConsumers) -> float:
-    """Return when a rate limit next lets a job go that it holds back, on the steady clock."""
-    dispatch = consumers.dispatch
+def _held_back_until_ms(consumers: GroupConsumers) -> float:
+    """Return when the dispatcher next lets a job go that is due, on the steady clock.
+
+    It waits for rate limits, and for its own timers, which can be a little later than the stored ones.
+    """
+    dispatch, now_ms = consumers.dispatch, consumers.elapsed_ms()
+    waiting = {offset for offset, tried in dispatch.settled.tries.entries() if tried.not_before_ms > now_ms}
     times = [dispatch.throttle.rate_due_ms] if dispatch.ready_count else []
-    if dispatch.settled.controls.key_rate:
-        tries, now_ms = dispatch.settled.tries, consumers.elapsed_ms()
-        waiting = {offset for offset, tried in tries.entries() if tried.not_before_ms > now_ms}
-        times += [queue.until_ms for queue in dispatch._queues.unpacked.values() if queue.head not in waiting]
+    heads = [(int(queue.head), queue.until_ms) for queue in dispatch._queues.unpacked.values()]
+    for shard in dispatch._queues.packed._shards.values():
+        heads += [(state >> _OFFSET_SHIFT, until_ms) for state, until_ms in zip(shard.states, shard.times, strict=True)]
+    times += [until_ms for head, until_ms in heads if head not in waiting and until_ms < PARKED]
     return min(filter(None, times), default=inf)
