@@ -91,12 +91,12 @@ def test_missing_libraries_name_the_extra(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_message_that_exhausts_the_decoder_affects_only_itself(server: FakeRegistry) -> None:
-    endless, deep = framed(NULLS, avro("long", 2**60)), framed(CHAIN, b"\x02" * 1_000_000)
+    endless, deep = framed(NULLS, avro("long", 10**7) + b"\0"), framed(CHAIN, b"\x02" * 1_000_000)
     messages = [order("a", 1), endless, deep, order("b", 2)]
-    with Decoder(server.url, cpu_s=0.2) as decoding:
+    with Decoder(server.url, cpu_s=0.1) as decoding:
         found = decoding.decode(messages)
     assert [bool(found[message].reason) for message in messages] == [False, True, True, False]
-    assert "more than 0.2 s" in found[endless].reason
+    assert "more than 0.1 s" in found[endless].reason
 
 
 def test_a_call_stops_at_its_limits_and_the_next_one_works(
