@@ -14,6 +14,7 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
+    from corgi.cli.app_patches import Patch
     from corgi.client.app.app import App as CorgiApp
     from corgi.client.app.declarations import Difference
 
@@ -35,20 +36,27 @@ corgi app apply shop.jobs:app""",
 def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Show what is missing, what differs, and what removed functions, limits and schedules have left behind.
 
+    It also says whether open flows need the old path of each patch.
+
     Example: corgi app check shop.jobs:app
 
-    JSON: {"differences": [{"topic", "subject", "state", "stored", "declared", "command"}]}
+    JSON: {"differences": [{"topic", "subject", "state", "stored", "declared", "command"}], "patches": [{"topic",
+    "name", "old", "undecided", "in_code"}]}
 
     Parameters
     ----------
     path
         The app, as MODULE:NAME. The module is in the current folder, or installed.
     """
-    _, differences = run(_compare(_load(path), cluster, applies=False))
+    differences, patches = run(_check(_load(path), cluster))
     if output == "json":
-        print_json({"differences": _documents(differences)})
-    else:
-        _print(differences)
+        print_json({"differences": _documents(differences), "patches": [one._asdict() for one in patches]})
+        return Exit.OK
+    _print(differences)
+    for one in patches:
+        needed = f"keep its old path; open flows that take it: {one.old}, that may: {one.undecided}"
+        verdict = needed if one.old or one.undecided else "no open flow needs its old path"
+        say(f"the patch {one.name!r} of {one.topic}: {verdict}")
     return Exit.OK
 
 
@@ -67,7 +75,7 @@ def apply(path: str, /, *, cluster: ClusterOption = None, output: OutputOption =
     path
         The app, as MODULE:NAME. The module is in the current folder, or installed.
     """
-    applied, differences = run(_compare(_load(path), cluster, applies=True))
+    applied, differences = run(_apply(_load(path), cluster))
     if output == "json":
         print_json({"applied": _documents(applied), "differences": _documents(differences)})
         return Exit.OK
@@ -89,17 +97,26 @@ def _load(path: str) -> CorgiApp:
     return found
 
 
-async def _compare(found: CorgiApp, cluster: str | None, *, applies: bool) -> tuple[list[Difference], list[Difference]]:
+async def _check(found: CorgiApp, cluster: str | None) -> tuple[list[Difference], list[Patch]]:
+    from corgi.cli.app_patches import patches_of
+    from corgi.client.app.declarations import differences_of
+
+    declarations = [function._declaration for function in found.functions.values()]
+    async with connected(cluster) if cluster or found._connection is None else found._connection as mq:
+        return await differences_of(mq, declarations, app=found.name), await patches_of(mq, found)
+
+
+async def _apply(found: CorgiApp, cluster: str | None) -> tuple[list[Difference], list[Difference]]:
     """Return the differences that were resolved, and the others."""
     from corgi.client.app.declarations import differences_of, override, resolve_all
 
     declarations = [function._declaration for function in found.functions.values()]
     async with connected(cluster) if cluster or found._connection is None else found._connection as mq:
         differences = await differences_of(mq, declarations, app=found.name)
-        applied = [one for one in differences if applies and one.resolve is not None]
+        applied = [one for one in differences if one.resolve is not None]
         await resolve_all(applied)
-        await override(mq, declarations if applies else [])
-    return applied, [one for one in differences if not applies or one.resolve is None]
+        await override(mq, declarations)
+    return applied, [one for one in differences if one.resolve is None]
 
 
 def _documents(differences: Sequence[Difference]) -> list[dict[str, str]]:

@@ -8,6 +8,7 @@ from app_support import app_of, steps_of, until_state, working
 
 import corgi
 from corgi.base import flows
+from corgi.cli.app_patches import patches_of
 from corgi.testing.plugin import corgi_embedded
 from results_support import error_of, failure_of
 
@@ -174,16 +175,28 @@ async def test_patch_is_taken_by_the_flows_that_have_not_passed_it(virtual_clust
         await job.sleep("replay", "1s")
         return [*paths, await job.patched("welcome")]
 
+    async def needs():
+        return [(one.name, one.old, one.undecided) for one in await patches_of(await app.client(), app)]
+
     async with working(app):
         passed, before = await onboard.submit(), await onboard.submit()
         await passed.send("first", 1)
         await asyncio.sleep(5)
         is_deployed.append(True)
+        assert await needs() == [("welcome", 0, 2)]
+        await before.send("first", 1)
+        await asyncio.sleep(1)
+        await until_state(await onboard.submit(), "waiting")
+        assert await needs() == [("welcome", 0, 1)]
+        await passed.send("second", 1)
+        await asyncio.sleep(0.5)
+        assert await needs() == [("welcome", 1, 0)]
         for job, is_new in ((passed, False), (before, True), (await onboard.submit(), True)):
             await job.send("first", 1)
             await job.send("second", 1)
             assert await job.result() == [is_new, is_new]
             assert (await steps_of(job))["welcome"] == ("new" if is_new else "old")
+        assert await needs() == [("welcome", 0, 0)]
 
 
 async def test_plain_function_has_them_all(corgi_embedded):

@@ -99,7 +99,8 @@ class Flows(Service):
                 return round_.now_ms, [update(round_, flow) for flow in message.flows]
 
             weight = sum([1 + one.size // RECORD_BYTES for flow in message.flows for one in flow.entries])
-            now_ms, heads = await journals.change([flow.token for flow in message.flows], edit, weight)
+            tokens = [token for flow in message.flows for token in (flow.token, *edits.patches_in(flow))]
+            now_ms, heads = await journals.change(tokens, edit, weight)
             states: list[f.FlowState] = []
             room = READ_BYTES
             for flow, head in zip(message.flows, heads, strict=True):

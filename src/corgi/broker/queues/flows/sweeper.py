@@ -71,7 +71,7 @@ class Sweeper:
         if end == self._read_to:
             return min(max(keep_ms / 4000, PAUSE_S[0]), PAUSE_S[1])
         current = await self._journals.heads(found)
-        heads = {token: head for token, head in found.items() if head == current[token]}
+        heads = {token: head for token, head in found.items() if head == current[token] and not head.patch}
         if names := {key: heads.pop(key) for key, head in list(heads.items()) if head.holder or head.reservation}:
             await self._holders.sweep(self._journals, names)
         if heads:

@@ -1,0 +1,116 @@
+"""Which open flows need the old path of a patch, according to the records of their function's steps.
+
+A flow that has passed a patch's place stores that only in its next attempt. So a flow without a decision may need the
+old path too, unless it has begun after the first flow met the patch.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Callable
+from itertools import batched
+from math import inf
+from typing import Any, NamedTuple
+
+from corgi.base.errors import CorgiError
+from corgi.base.flows import Entry, EntryKind
+from corgi.base.job_results import UNFINISHED
+from corgi.base.part_names import steps_name
+from corgi.broker.queues.flows import records
+from corgi.broker.queues.flows.records import Head
+from corgi.client.app.app import App
+from corgi.client.corgi import Corgi
+from corgi.client.results.watch import ask_about
+from corgi.wire.outcome_messages import JOBS_MAX, JobQuery
+
+_CAN_RUN = (UNFINISHED - {"unknown"}) | {"dead"}
+
+
+class Patch(NamedTuple):
+    """``old`` flows take its old path, and ``undecided`` ones may. ``in_code``: the function's own source has it."""
+
+    topic: str
+    name: str
+    old: int
+    undecided: int
+    in_code: bool
+
+
+class _Stored(NamedTuple):
+    """``decisions`` has the PATCH entries by their keys, and ``first_ms`` when each patch was first met."""
+
+    flows: dict[bytes, tuple[int, Head]]
+    decisions: dict[bytes, Entry]
+    first_ms: dict[str, int]
+
+
+async def patches_of(mq: Corgi, app: App) -> list[Patch]:
+    """Return the patches that the app's functions name, and the others that a flow may still need."""
+    found: list[Patch] = []
+    for function in [one for one in app.functions.values() if one._signature.context_name]:
+        named = _names_in(function._execution.call)
+        try:
+            stored = await _read(mq, function.topic)
+        except CorgiError as error:
+            if error.code != "unknown-topic" and (named or error.code != "permission-denied"):
+                raise
+            stored = _Stored({}, {}, {})
+        for name in sorted(named | stored.first_ms.keys()):
+            old, undecided = [await _count_open(mq, function.topic, flows) for flows in _candidates(stored, name)]
+            if old or undecided or name in named:
+                found.append(Patch(function.topic, name, old, undecided, name in named))
+    return found
+
+
+def _names_in(function: Callable[..., Any]) -> set[str]:
+    try:
+        nodes = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function))))
+    except OSError, SyntaxError, TypeError:  # the stored patches are still found
+        return set()
+    calls = [one for one in nodes if isinstance(one, ast.Call) and getattr(one.func, "attr", "") == "patched"]
+    return {str(one.value) for call in calls for one in call.args if isinstance(one, ast.Constant)}
+
+
+async def _read(mq: Corgi, topic: str) -> _Stored:
+    stored = _Stored({}, {}, {})
+    async for message in mq.replay(steps_name(topic)):
+        key = message.key or b""
+        stored.flows.pop(key, None)
+        stored.decisions.pop(key, None)
+        if not records.is_head_key(key):
+            if (entry := records.decoded(records.ENTRY, message.value)) and entry.kind == EntryKind.PATCH:
+                stored.decisions[key] = entry
+        elif (head := records.decoded(records.HEAD, message.value)) and head.patch:
+            stored.first_ms[head.patch] = min(head.born_ms, stored.first_ms.get(head.patch, head.born_ms))
+        elif head is not None and head.count > head.values:
+            stored.flows[key] = message.partition, head
+    return stored
+
+
+def _candidates(stored: _Stored, name: str) -> tuple[list[tuple[int, JobQuery]], ...]:
+    """Return the flows that have taken the old path, and those that may. Each comes after its partition."""
+    is_new: dict[bytes, bool] = {}
+    for key, entry in stored.decisions.items():
+        token, _, number = key.partition(b"/")
+        if entry.name == name and token in stored.flows and int(number) < stored.flows[token][1].count:
+            is_new[token] = is_new.get(token, True) and bool(entry.number)
+    old, undecided = [], []
+    for token, (partition, head) in stored.flows.items():
+        job = partition, JobQuery(token, head.offset)
+        if is_new.get(token) is False:
+            old.append(job)
+        elif token not in is_new and head.born_ms <= stored.first_ms.get(name, inf) and head.offset >= 0:
+            undecided.append(job)
+    return old, undecided
+
+
+async def _count_open(mq: Corgi, topic: str, jobs: list[tuple[int, JobQuery]]) -> int:
+    """Return how many of these jobs are unfinished, or can be retried."""
+    count = 0
+    for partition in {partition for partition, _ in jobs}:
+        for some in batched([job for at, job in jobs if at == partition], JOBS_MAX, strict=False):
+            reply = await ask_about(mq._shell, topic, partition, some, 0, values=False)
+            count += sum([report.state in _CAN_RUN for report in reply.reports])
+    return count
