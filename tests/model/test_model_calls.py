@@ -73,6 +73,9 @@ EXEMPT = {
     ),
     "It stores a step and a name, and leaves the job as it is.": ("Context add_name",),
     "It is a step, and tests/databases checks its writes.": ("Context transaction",),
+    "It is part of a flow, and tests/model/test_business_flows.py checks it.": (
+        "Context continue_as_new patched receive saga sleep_until", "Saga",
+    ),
     "It changes the cluster or its users, and no topic.": ("Corgi raise_level", "Nodes", "Tokens", "Users"),
 }  # fmt: skip
 STEP_CALLS = {call for kind in JobRun.step_kinds for call in kind.calls}

@@ -10,7 +10,7 @@ import json
 import struct
 import time
 from collections import defaultdict
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 
@@ -1030,6 +1030,49 @@ async def _check_decisions(mq, name):
         assert await order.job(job_id).result(PATIENCE_S) == ["pop from empty list", "won", 4]
 
 
+def _business_app(mq, name, undone):
+    """Return an app and its flow, which has a patch, a mailbox and a saga in its second life."""
+    app = corgi.App(name, connection=corgi.connect(mq.servers, user="admin", password=PASSWORD, **PATIENT))
+
+    @app.job(continues=True)
+    async def book(seat: str, job: corgi.Context) -> None:
+        if not seat and await job.patched("seats"):
+            await job.continue_as_new("window")
+        async with job.saga() as saga:
+            async for change in job.receive("changes", str):
+                await saga.step(change, str.upper, f"{seat} {change}", undo=undone.append, returns=str)
+
+    return app, book
+
+
+async def _until_step(job, name):
+    async def has_step():
+        return name in [step.name for step in (await job.status()).steps]
+
+    await eventually(has_step)
+
+
+async def _write_saga(mq, name):
+    app, book = _business_app(mq, name, [])
+    async with _working(app):
+        job = await book.submit("", name="trip")
+        await job.send("changes", "first", dedup_id="1")
+        await _until_step(job, "changes #2")
+
+
+async def _check_saga(mq, name):
+    app, book = _business_app(mq, name, undone := [])
+    async with _working(app):
+        job = book.named("trip")
+        assert await job.send("changes", "repeated", dedup_id="1")
+        assert await job.send("changes", "second", dedup_id="2")
+        await _until_step(job, "second")
+        assert await job.cancel()
+        with suppress(corgi.JobFailed):
+            await job.result(PATIENCE_S)
+        assert ((await job.status()).state, undone) == ("cancelled", ["window second", "window first"])
+
+
 def _submit_named(mq, topic, name, **options):
     return mq.submit(topic, b"", name=name, **options)
 
@@ -1086,6 +1129,7 @@ async def write_level_11(mq, prefix):
     await _write_scheduled_run(mq, f"{prefix}-scheduled-run")
     await _write_decisions(mq, f"{prefix}-decisions")
     await _write_names(mq, f"{prefix}-job-names")
+    await _write_saga(mq, f"{prefix}-saga")
 
 
 async def check_level_11(mq, prefix):
@@ -1096,6 +1140,7 @@ async def check_level_11(mq, prefix):
     await _check_scheduled_run(mq, f"{prefix}-scheduled-run")
     await _check_decisions(mq, f"{prefix}-decisions")
     await _check_names(mq, f"{prefix}-job-names")
+    await _check_saga(mq, f"{prefix}-saga")
 
 
 WRITERS = {

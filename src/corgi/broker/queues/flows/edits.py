@@ -55,9 +55,7 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
         head = _with_sagas(values.with_waits(head, flow.entries, round_.now_ms), flow.entries)
         if flow.attempt - 1 > head.forgiven and any(entry.kind in _STEPS for entry in flow.entries):
             head = replace(head, forgiven=flow.attempt - 1)
-    for token, name in patches_in(flow).items():
-        if round_.heads[token] is None:
-            round_.put(token, Head(round_.now_ms, flow.offset, patch=name))
+    _note_patches(round_, flow)
     head = round_.append(flow.token, head, flow.entries)
     if flow.awaits and knows_all:  # an attempt that has lost its lease must not put the wake-up off
         wake_at = head.count + flow.awaits
@@ -68,6 +66,12 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
 def patches_in(flow: FlowUpdate) -> dict[bytes, str]:
     """Return the names of an update's patches, by the tokens of their heads."""
     return {flows.derived_token("patch", one.name): one.name for one in flow.entries if one.kind == EntryKind.PATCH}
+
+
+def _note_patches(round_: Round, flow: FlowUpdate) -> None:
+    for token, name in patches_in(flow).items():
+        if round_.heads[token] is None:
+            round_.put(token, Head(round_.now_ms, flow.offset, patch=name))
 
 
 def _in_next_life(round_: Round, head: Head, entries: Sequence[Entry]) -> Head:
