@@ -27,7 +27,7 @@ HANDLES = {
     "Atomic", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt", "Prepared",
     "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
-    "BlockingFunctionJob", "FunctionJob",
+    "BlockingFunctionJob", "FunctionJob", "BlockingSaga", "Saga", "CheckpointTable", "StepDatabase",
     "App", "AsyncFunction", "BlockingContext", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",
     "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
 }  # fmt: skip
@@ -55,6 +55,7 @@ SAMPLES: dict[object, object] = {
     corgi.ClientCredentials: corgi.ClientCredentials("https://login.example.com", "id", "secret", "scope", "audience"),
     corgi.Codec: corgi.Codec("text", str.encode, bytes.decode),
     corgi.CorgiError: corgi.CorgiError("timeout", "too slow", hint="wait"),
+    _internal.StepError: _internal.StepError("invalid-step", "twice", hint="rename it"),
     _internal.CallAbandonedError: _internal.CallAbandonedError("timeout", "stuck", hint="wait"),
 }
 every_way = pytest.mark.parametrize("duplicate", WAYS.values(), ids=WAYS)

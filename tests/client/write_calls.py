@@ -420,6 +420,7 @@ FORMS = {
 NOT_WRITES = """
 App.client App.run Function.submit_in AsyncFunction.submit_in PlainFunction.submit_in
 Context.call Context.call_all Context.race Context.sleep Context.step Context.wait_for
+Context.continue_as_new Context.patched Context.sleep_until Saga.call Saga.step
 Corgi.answer Corgi.batch Corgi.close Corgi.dead_letters Corgi.events Corgi.flush Corgi.get Corgi.health Corgi.history
 Corgi.job Corgi.lateness Corgi.mirrors Corgi.open_group_subscription Corgi.open_queue Corgi.open_receiver
 Corgi.open_subscription Corgi.queue Corgi.ready Corgi.receiver Corgi.replay Corgi.replay_batches Corgi.run

@@ -46,7 +46,7 @@ EXEMPT = {
         "Topic publish publish_many publish_nowait queue receiver run run_batches",
     ),
     "The model of flows makes this call, or its form for coroutines.": (
-        "BlockingContext",
+        "BlockingContext", "BlockingSaga",
         "Context call call_all race sleep step wait_for",
         "JobBatch send",
         "SubmittedJob send",

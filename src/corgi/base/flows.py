@@ -29,6 +29,8 @@ TEXT_CHARACTERS_MAX = 1_000
 FIRST_TOKEN = "corgi-first-token"  # the header of a child that replaces a failed one: that one's token, ``masked``
 TOO_LARGE = "too_large"  # the state of an outcome whose result did not fit into the journal
 
+UNDONE = b"undone"  # the value of a failed OUTCOME whose job, or a descendant, has begun to undo a saga
+
 BACKOFF = "backoff"  # the state of a failed try that its step repeats by itself
 STORED = "stored"  # the state of a FAILURE that only the retry of a dead letter repeats
 OF_WAIT = "wait"  # the state of a PASSED or a CANCELLED after which the leader refuses values

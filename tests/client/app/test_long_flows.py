@@ -215,3 +215,22 @@ async def test_plain_function_has_them_all(corgi_embedded):
         job = await total.submit([])
         assert all([await job.send("numbers", value) for value in range(3)])
         assert await job.result() == [0, 1, 2]
+
+
+async def test_continued_flow_is_judged_by_its_latest_argument(virtual_cluster):
+    old, new = app_of(virtual_cluster), app_of(virtual_cluster)
+
+    @old.job("plan", continues=True)
+    async def first(plan: int | str, job: corgi.Context) -> str:
+        await job.sleep("month", "10s")
+        return await job.continue_as_new("basic")
+
+    @new.job("plan", continues=True)
+    async def second(plan: str, job: corgi.Context) -> str:
+        return plan
+
+    async with working(old):
+        job = await first.submit(1)
+        await asyncio.sleep(15)
+    async with working(new):
+        assert await job.result() == "basic"

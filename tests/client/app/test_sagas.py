@@ -277,6 +277,33 @@ async def test_child_with_a_saga_is_undone_before_its_own_undo_runs(virtual_clus
     assert ledger == ["do inner", "undo inner", "undo outer"]
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_retried_caller_does_not_repeat_an_undone_child(virtual_cluster, ledger, is_nested):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            await saga.step("a", ledger.do, "a", undo=ledger.undo)
+            raise corgi.FinalError("sold out")
+
+    @app.job()
+    async def agency(job: corgi.Context) -> None:
+        await job.call("book", book)
+
+    @app.job()
+    async def trip(job: corgi.Context) -> None:
+        await job.call("book", agency if is_nested else book)
+
+    async with working(app):
+        await failure_of(job := await trip.submit())
+        for _ in range(2):
+            await retry(app, trip)
+            await asyncio.sleep(5)
+            assert "sold out" in (await failure_of(job)).error
+    assert ledger == ["do a", "undo a"]
+
+
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_undo_that_fails_for_good_is_a_dead_letter_whose_retry_continues(virtual_cluster, ledger, is_cancelled):
     app, tries = app_of(virtual_cluster), Counter()

@@ -11,6 +11,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
 from corgi.client.app.function import Function
+from corgi.client.app.newer_jobs import NewerJobs
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.threads import HandlerThreads, future_safe
@@ -26,18 +27,23 @@ from corgi.client.messages import Message
 class FunctionHandler:
     """The ``TopicHandler`` of a function. ``hooks`` are those around each job."""
 
-    def __init__(self, function: Function[*tuple[Any, ...], Any], hooks: Hooks, worker: Worker) -> None:
+    def __init__(
+        self, function: Function[*tuple[Any, ...], Any], hooks: Hooks, worker: Worker, newer: NewerJobs
+    ) -> None:
         self.in_thread = function._execution.in_thread
         self.timeout_s = function._execution.timeout_s
         self._policy = function._execution.policy
         self._function = function._execution.call
         self._signature = function._signature
-        self._continuing = function if function._execution.continues else None
+        self._continuing = function if function._execution.continues and self._signature.context_name else None
+        self._newer = newer
         self._hooks = hooks
         self._worker = worker
         self._thread_entry = future_safe(self._call_plain)
 
     def __call__(self, attempt: Attempt, job: Delivered[Any], threads: HandlerThreads | None) -> Awaitable[object]:
+        if self._continuing is None:
+            self._newer.check(job, job)
         running_job.set(job)  # each attempt has a context of its own
         if (job.attempt > 1 or job.headers) and needs_admission(job, self._policy):
             return self._if_admitted(attempt, job, threads)
@@ -67,8 +73,10 @@ class FunctionHandler:
         self, attempt: Attempt, threads: HandlerThreads | None, job: Delivered[Any], steps: Steps
     ) -> object:
         context = Context(job, steps, self._continuing)
-        later = await steps.latest_argument() if self._continuing else None
-        start = partial(self._start, attempt, threads, self._arguments(later or job, context), context)
+        argument: Message[bytes] = job
+        if self._continuing is not None:
+            self._newer.check(job, argument := await steps.latest_argument() or job)
+        start = partial(self._start, attempt, threads, self._arguments(argument, context), context)
         if not (self._hooks.on_loop or self._hooks.in_place):
             return await start()
         return await self._hooks.around(context, start, in_place=not self.in_thread)

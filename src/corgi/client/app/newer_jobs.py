@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
 from math import inf
 from typing import Any
 
@@ -17,11 +16,9 @@ from corgi.base.errors import OK, CorgiError
 from corgi.client.app.declarations import declare
 from corgi.client.app.function import Function
 from corgi.client.consume.delivered import Delivered, location
-from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.runner import TopicHandler
-from corgi.client.consume.handlers.threads import HandlerThreads
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.corgi import Corgi
+from corgi.client.messages import Message
 from corgi.wire.declaration_messages import DeclareReply
 
 logger = logging.getLogger("corgi.client")
@@ -33,26 +30,22 @@ _NOTHING_DECLARED = DeclareReply(OK)
 
 
 class NewerJobs:
-    """The ``TopicHandler`` around that of a function."""
+    """Those of one function."""
 
-    def __init__(self, mq: Corgi, function: Function[*tuple[Any, ...], Any], handler: TopicHandler) -> None:
-        self.in_thread = handler.in_thread
-        self.timeout_s = handler.timeout_s
-        self.encode = handler.encode
+    def __init__(self, mq: Corgi, function: Function[*tuple[Any, ...], Any]) -> None:
         self._mq = mq
         self._function = function
-        self._handler = handler
         self._own = function._signature.type.hash
         self._understood: set[bytes | None] = {None, self._own}
         self._declared = _NOTHING_DECLARED
         self._answered_at = self._warned_at = -inf
         self._asking: asyncio.Task[None] | None = None
 
-    def __call__(self, attempt: Attempt, job: Delivered[Any], threads: HandlerThreads | None) -> Awaitable[object]:
-        sent = job.header(ARGUMENT_TYPE)
-        if sent not in self._understood and (loss := self._function._signature.loss(job)):
-            raise self._refusal(job, sent or b"", loss)
-        return self._handler(attempt, job, threads)
+    def check(self, job: Delivered[Any], argument: Message[bytes]) -> None:
+        """Raise Postponed or Rejected unless this worker may run a job. A continued flow has another ``argument``."""
+        sent = argument.header(ARGUMENT_TYPE)
+        if sent not in self._understood and (loss := self._function._signature.loss(argument)):
+            raise self._refusal(job, argument.timestamp, sent or b"", loss)
 
     def learn(self, declared: DeclareReply) -> None:
         """Take note of the order of the types."""
@@ -64,9 +57,9 @@ class NewerJobs:
         if self._asking is not None:
             self._asking.cancel()
 
-    def _refusal(self, job: Delivered[Any], sent: bytes, loss: str) -> Exception:
+    def _refusal(self, job: Delivered[Any], since_ms: int, sent: bytes, loss: str) -> Exception:
         shell = self._mq._shell
-        now, age_s = shell.loop.time(), shell.wall() - job.timestamp / 1000
+        now, age_s = shell.loop.time(), shell.wall() - since_ms / 1000
         is_overdue, is_current = age_s >= WAIT_S_MAX, now < self._answered_at + ANSWER_S
         if is_overdue and is_current and not self._has_worker_for(sent):
             return Rejected(f"{loss}, and no newer worker took the job within a day; deploy one, and retry the job")

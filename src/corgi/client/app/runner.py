@@ -65,10 +65,13 @@ class AppRun(HandlerRun):
         # The event loop's own executor has few threads, and the client needs them to resolve names.
         self._step_threads = handler_pool(THREADS_MAX, "corgi-step")
         self._worker = Worker(self._updates, self._step_threads, hooks.steps)
-        handlers = {topic: FunctionHandler(one, hooks.jobs, self._worker) for topic, one in functions.items()}
-        self._newer = {topic: NewerJobs(mq, functions[topic], handler) for topic, handler in handlers.items()}
+        self._newer = {topic: NewerJobs(mq, one) for topic, one in functions.items()}
+        handlers = {
+            topic: FunctionHandler(one, hooks.jobs, self._worker, self._newer[topic])
+            for topic, one in functions.items()
+        }
         super().__init__(
-            shell, self._newer, options, run_options, RetryPolicy.from_arguments(1), order="key", decode=None,
+            shell, handlers, options, run_options, RetryPolicy.from_arguments(1), order="key", decode=None,
             batches=None, results=True,
         )  # fmt: skip
 

@@ -91,7 +91,7 @@ def _with_sagas(head: Head, entries: Sequence[Entry]) -> Head:
         elif kind == EntryKind.SAGA_END and state == SagaState.OPEN and head.cancelled_by is None:
             head = replace(head, saga_state=SagaState.CLOSED.value)
         elif kind == EntryKind.UNDOING and state == SagaState.OPEN:
-            head = replace(head, saga_state=SagaState.UNDOING.value)
+            head = replace(head, saga_state=SagaState.UNDOING.value, has_undone=True)
         elif kind == EntryKind.UNDONE and state == SagaState.UNDOING:
             head = replace(head, saga_state=SagaState.CLOSED.value, is_cancelled=head.cancelled_by is not None)
     return head
@@ -167,7 +167,8 @@ def apply_notice(round_: Round, notice: Notice, jobs_end: int) -> None:
     elif head is not None and head.count < 2 * flows.ENTRIES_MAX:
         if head.size + outcome.size > flows.FLOW_BYTES_MAX:
             outcome = replace(outcome, state=flows.TOO_LARGE, value=None, supplement=b"")
-        round_.append(notice.token, head, [outcome])
+        has_undone = head.has_undone or (outcome.state != "succeeded" and outcome.value == flows.UNDONE)
+        round_.append(notice.token, replace(head, has_undone=has_undone), [outcome])
 
 
 def _refusal(head: Head, flow: FlowUpdate) -> CorgiError | None:

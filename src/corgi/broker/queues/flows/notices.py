@@ -192,7 +192,8 @@ class Finisher:
             parent = children[token].parent
             if parent is not None and (report.query is None or report.state == "unknown"):
                 error = report.error[: flows.TEXT_CHARACTERS_MAX]
-                outcome = Entry(EntryKind.OUTCOME, token.decode(), report.value, report.offset, error, state=state)
+                value = flows.UNDONE if children[token].has_undone and state != "succeeded" else report.value
+                outcome = Entry(EntryKind.OUTCOME, token.decode(), value, report.offset, error, state=state)
                 outcome = replace(outcome, supplement=report.supplement)
                 outgoing.setdefault((parent.topic, parent.partition), []).append((token, Notice(parent.token, outcome)))
                 left.discard(token)

@@ -70,6 +70,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
         mailboxes: The digests of their names.
         saga: The number of its latest saga, which is in ``saga_state``.
         cancelled_by: Who has cancelled it inside a saga. It ``is_cancelled`` once that is undone.
+        has_undone: It or a descendant has begun to undo a saga.
         patch: In the head of a patch, its name. The head stays, to record when a flow first met it.
         life: How often it has continued as new. ``longest`` is the highest ``count`` of the earlier lives.
     """
@@ -106,6 +107,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     life: int = 0
     longest: int = 0
     patch: str = ""
+    has_undone: bool = False
 
     def with_wake_up(self) -> Head:
         """Return this head with a new wake-up, for its next version."""

@@ -193,13 +193,20 @@ class _Calling:
         return sum([report.job.query is not None and report.job.state != "unknown" for report in reports])
 
     def _repeated_positions(self) -> list[int] | None:
-        """Return the children that this try submits again, because they have not succeeded. None in the first."""
+        """Return the children that this try submits again, because they have not succeeded. None in the first.
+
+        One that has undone a saga is left out: a service would take its actions for repetitions of the undone ones.
+        """
         earlier = self._journal.get(EntryKind.CALL, self._name, self._operation.generation - 1)
         if earlier is None:
             return None
         children = self._journal.children_of(earlier)
         outcomes = {position: self._journal.outcome(token, latest=True) for position, _, token in children}
-        return [position for position, outcome in outcomes.items() if outcome is None or outcome.state != "succeeded"]
+        return [position for position, outcome in outcomes.items() if outcome is None or _is_repeatable(outcome)]
+
+
+def _is_repeatable(outcome: Entry) -> bool:
+    return outcome.state != "succeeded" and outcome.value != flows.UNDONE
 
 
 def _missing_arrivals(journal: Journal, expected: int) -> int:

@@ -33,7 +33,7 @@ def argument_in(journal: Journal) -> Message[bytes] | None:
     if (entry := journal.get(EntryKind.BEGINNING, "")) is None:
         return None
     headers = (ARGUMENT_TYPE, entry.text.encode()), *[(SUPPLEMENT, entry.supplement)] * bool(entry.supplement)
-    return Message(value=entry.value, headers=headers)
+    return Message(timestamp=entry.time_ms, value=entry.value, headers=headers)
 
 
 async def begin_next_life(flow: Flow, job: Message[bytes]) -> None:
