@@ -304,6 +304,25 @@ async def test_retried_caller_does_not_repeat_an_undone_child(virtual_cluster, l
     assert ledger == ["do a", "undo a"]
 
 
+async def test_children_are_cancelled_before_the_first_undo(virtual_cluster, ledger):
+    app = app_of(virtual_cluster)
+    reserve, release = app.job()(ledger.slow), app.job()(ledger.undo)
+
+    @app.job(attempts=1)
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            child = saga.call("a", reserve, "a", undo=release)
+            await asyncio.gather(child, saga.step("b", ledger.do, "b", undo=ledger.decline))
+
+    async with working(app):
+        job = await book.submit()
+        await eventually(lambda: "begin a" in ledger)
+        await job.cancel()
+        assert (await failure_of(job)).state == "dead"
+        await asyncio.sleep(10)
+    assert "do a" not in ledger
+
+
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_undo_that_fails_for_good_is_a_dead_letter_whose_retry_continues(virtual_cluster, ledger, is_cancelled):
     app, tries = app_of(virtual_cluster), Counter()

@@ -84,11 +84,9 @@ class Saga:
         operations = self._operations
         call, undoing = (child_of(one, argument, key) for one in (function, undo))
 
-        async def undo_call() -> None:
-            if (flow := operations.flow(name)) is None or await calls.end_children(flow, name, call):
-                await operations.call(UNDO + name, undo, undoing, raises=True)
-
-        self._add(name, undo_call)
+        action = self._add(name, partial(operations.call, UNDO + name, undo, undoing, raises=True))
+        if (flow := operations.flow(name)) is not None:
+            action.end_child = partial(calls.end_children, flow, name, call)
         [result] = await operations.call(name, function, call, raises=True, saga=self._number)
         return cast("R", result)
 

@@ -4,7 +4,8 @@
 2. An ACTION is stored before its step or its call has an effect.
 3. A CANCEL or an UNDOING *stops* the block at its position in the journal, in the first run and in every replay: the
    running steps finish, and all other operations inside the block raise ``CancelledError``.
-4. The undos are ordinary steps and calls. UNDONE follows them, and lets the leader complete a cancellation.
+4. The children of all actions end before the first undo, which may take long or fail.
+5. The undos are ordinary steps and calls. UNDONE follows them, and lets the leader complete a cancellation.
 """
 
 from __future__ import annotations
@@ -28,10 +29,14 @@ Work = Callable[[], Awaitable[object]]
 
 @dataclass(slots=True)
 class Action:
-    """``has_failed`` says that its step was refused for certain, so that nothing is to be undone."""
+    """``has_failed`` says that it has had no effect for certain, so that nothing is to be undone.
+
+    ``end_child`` returns once the child of a call cannot run, and whether that may have had an effect.
+    """
 
     name: str
     undo: Work
+    end_child: Work | None = None
     has_failed: bool = False
 
 
@@ -151,6 +156,7 @@ class OpenSaga:
         self.stop()
         works: list[Work] = [partial(flow.drained, self.stops), self._attempt.threads_returned]
         works.append(partial(self._store, EntryKind.UNDOING, text))
+        works += [partial(self._end_child, one) for one in reversed(self.actions)]
         works += [partial(self._undo_if_begun, one) for one in reversed(self.actions)]
         works.append(partial(self._store, EntryKind.UNDONE))
         was_cancelled = False
@@ -169,6 +175,13 @@ class OpenSaga:
         flow.turns.stopper = None
         return was_cancelled
 
+    async def _end_child(self, action: Action) -> None:
+        if action.end_child is not None and self._may_have_effect(action):
+            action.has_failed = not await action.end_child()
+
     async def _undo_if_begun(self, action: Action) -> None:
-        if self._journal.get(EntryKind.ACTION, action.name) is not None and not action.has_failed:
+        if self._may_have_effect(action):
             await action.undo()
+
+    def _may_have_effect(self, action: Action) -> bool:
+        return self._journal.get(EntryKind.ACTION, action.name) is not None and not action.has_failed
