@@ -199,6 +199,31 @@ async def test_patch_is_taken_by_the_flows_that_have_not_passed_it(virtual_clust
         assert await needs() == [("welcome", 0, 0)]
 
 
+async def test_new_patch_keeps_the_winner_of_two_branches(virtual_cluster):
+    app, is_deployed = app_of(virtual_cluster), []
+
+    @app.job()
+    async def onboard(job: corgi.Context) -> list[str]:
+        order = []
+
+        async def branch(name, duration):
+            if is_deployed and name == "first":
+                assert not await job.patched("welcome")
+            await job.sleep(name, duration)
+            order.append(name)
+
+        await asyncio.gather(branch("first", "1s"), branch("second", "2s"))
+        await job.wait_for("end", int, timeout=None)
+        return order
+
+    async with working(app):
+        job = await onboard.submit()
+        await asyncio.sleep(5)
+        is_deployed.append(True)
+        await job.send("end", 1)
+        assert await job.result() == ["first", "second"]
+
+
 async def test_plain_function_has_them_all(corgi_embedded):
     app = corgi.App("shop")
 

@@ -384,6 +384,25 @@ async def test_bad_deploy_undoes_nothing_and_can_be_rolled_back(virtual_cluster,
     assert ledger[3:] == ["undo b", "undo a"]
 
 
+async def test_cancellation_undoes_the_actions_after_a_new_patch(virtual_cluster, ledger):
+    app, is_deployed = app_of(virtual_cluster), []
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            if is_deployed and await job.patched("insurance"):
+                await saga.step("new", ledger.do, "new", undo=ledger.undo)
+            await saga.step("a", ledger.do, "a", undo=ledger.undo)
+            await job.wait_for("never", str, timeout=None)
+
+    async with working(app):
+        await until_state(job := await book.submit(), "waiting")
+        is_deployed.append(True)
+        await job.cancel()
+        assert (await failure_of(job)).state == "cancelled"
+    assert ledger == ["do a", "undo a"]
+
+
 @pytest.mark.parametrize("where", ["saga", "task"])
 async def test_misplaced_saga_is_refused(virtual_cluster, where):
     app = app_of(virtual_cluster)

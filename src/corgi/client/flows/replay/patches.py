@@ -16,7 +16,8 @@ async def patched(flow: Flow, name: str) -> bool:
             await flow.load_decisions("patched")
             if flow.journal.get(EntryKind.PATCH, name) is None:
                 flow.check_limit(name, 1)
-                await flow.start(operation)
+                await flow.facts_stored()
+                await flow.turns.start_patch(operation.branch)
                 await flow.update(Entry(EntryKind.PATCH, name, number=int(flow.has_reached_all())))
         stored = cast("Entry", flow.journal.get(EntryKind.PATCH, name))
     return bool(stored.number)

@@ -6,6 +6,7 @@ An outcome's *position* is that of its last entry in the journal. The first run 
 2. An outcome waits until the function has reached every operation that was stored before it.
 3. New work waits until no outcome is left to hand out, and the function has reached every stored operation.
 4. A stored operation is passed over if no branch can reach it, as after a deploy that has removed it.
+   A new patch is decided first, because its old path may lead there.
 5. A timeout stands still while its branch is held back by this order.
 6. A saga's stop is like an outcome, but it also waits for the running steps. New work waits for it.
 
@@ -101,6 +102,7 @@ class Turns:
         self._parked: dict[Future, Branch] = {}
         self._outcomes: list[tuple[tuple[float, float], int, Future]] = []  # a heap
         self._starts: list[tuple[float, int, Future]] = []
+        self._patching: set[Branch] = set()
         self._cancelled_before: dict[Future, Entry] = {}
         self._paused: dict[Future, list[tuple[asyncio.Timeout, float]]] = {}  # each with the seconds that are left
         self._numbers = count()
@@ -131,6 +133,14 @@ class Turns:
         elif not self.may_continue(branch):
             self._starts.append((due_ms, next(self._numbers), future := self._loop.create_future()))
             await self._park(branch, future)
+
+    async def start_patch(self, branch: Branch) -> None:
+        """Like ``start``, but also return once no other branch can reach a stored operation."""
+        self._patching.add(branch)
+        try:
+            await self.start(branch)
+        finally:
+            self._patching.discard(branch)
 
     async def wait(self, branch: Branch, wait: Wait, left_s: float) -> None:
         """Return when a wait's entries have arrived, or after this time."""
@@ -245,6 +255,8 @@ class Turns:
                 if not self.active:
                     self._idleness.idle(is_proven=False)
                 return
+            if self._continues_patches():
+                return
             self._reached += 1
         self._end_patience()
         if stopper is not None:
@@ -263,6 +275,12 @@ class Turns:
         starts, self._starts = sorted(self._starts), []
         for _, _, future in starts:
             self._resume(future)
+
+    def _continues_patches(self) -> bool:
+        patches = [future for future, branch in self._parked.items() if branch in self._patching]
+        for future in patches:
+            self._resume(future)
+        return bool(patches)
 
     def _rest(self) -> None:
         is_proven = shape_of(self._branches) is Shape.PARKED
