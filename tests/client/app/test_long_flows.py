@@ -224,6 +224,66 @@ async def test_new_patch_keeps_the_winner_of_two_branches(virtual_cluster):
         assert await job.result() == ["first", "second"]
 
 
+def shop_of(cluster, version, effects):
+    """Version 1 pays by card, 2 has a patch for wallets, 3 has removed the patch, and 4 has renamed its step."""
+    app = app_of(cluster)
+
+    @app.job()
+    async def buy(job: corgi.Context) -> None:
+        async def act(name: str) -> None:
+            effects.append(name)
+
+        async def undo(name: str) -> None:
+            effects.append(f"undo {name}")
+
+        async with job.saga() as saga:
+            if version == 1 or (version == 2 and not await job.patched("wallets")):
+                await saga.step("card", act, "card", undo=undo)
+            else:
+                await job.sleep("check" if version < 4 else "renamed", "1s")
+                await saga.step("wallet", act, "wallet", undo=undo)
+            await job.wait_for("shipped", bool, timeout=None)
+
+    return app
+
+
+async def paid_by_wallet(cluster, effects):
+    async with working(app := shop_of(cluster, 2, effects)):
+        job = await app.functions["buy"].submit()
+        await asyncio.sleep(5)
+    assert effects == ["wallet"]
+    return job
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_worker_without_the_patch_leaves_a_patched_flow_to_newer_ones(virtual_cluster, is_cancelled):
+    job = await paid_by_wallet(virtual_cluster, effects := [])
+    async with working(shop_of(virtual_cluster, 1, effects)):
+        await (job.cancel() if is_cancelled else job.send("shipped", True))
+        await asyncio.sleep(300)
+    assert effects == ["wallet"]
+    async with working(shop_of(virtual_cluster, 2, effects)):
+        await until_state(job, "cancelled" if is_cancelled else "succeeded")
+    assert effects == ["wallet", "undo wallet"][: 1 + is_cancelled]
+
+
+async def test_worker_that_has_removed_the_patch_continues_at_once(virtual_cluster):
+    job = await paid_by_wallet(virtual_cluster, effects := [])
+    async with working(shop_of(virtual_cluster, 3, effects)):
+        await job.send("shipped", True)
+        await job.result(timeout=1)
+    assert effects == ["wallet"]
+
+
+async def test_flow_waits_for_the_patched_code_only_for_a_limited_time(virtual_cluster, monkeypatch):
+    monkeypatch.setattr("corgi.client.flows.replay.older_code.WAIT_S_MAX", 100)
+    job = await paid_by_wallet(virtual_cluster, effects := [])
+    async with working(shop_of(virtual_cluster, 4, effects)):
+        await job.send("shipped", True)
+        await job.result(timeout=200)
+    assert effects == ["wallet"]
+
+
 async def test_plain_function_has_them_all(corgi_embedded):
     app = corgi.App("shop")
 

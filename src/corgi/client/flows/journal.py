@@ -32,6 +32,7 @@ class Journal:
         is_plain: Whether it has no failed step and no cancellation.
         life: How often the flow has continued as new. ``own_token`` stands for it in this life.
         saga: The number of its latest saga. ``actions`` has the ACTION entries of all.
+        new_paths: The PATCH entries that have chosen the new path.
         run: As in ``FlowState``, like ``forgiven`` and ``format``.
         has_threads: Whether a suspension has overlooked a thread of the function.
     """
@@ -46,6 +47,7 @@ class Journal:
         self.born_ms, self.life, self.own_token = born_ms, life, flows.token_of_life(self.token, life)
         self.saga = 0
         self.actions: list[Entry] = []
+        self.new_paths: list[Entry] = []
         self.count = self.arrivals = self.steps = self.size = 0
         self.last_failures: dict[str, Entry] = {}
         self.own: list[tuple[int, Entry]] = []
@@ -83,6 +85,8 @@ class Journal:
             self.steps += max(entry.number - 1, 0) if kind == EntryKind.CALL and not entry.generation else 0
             if kind in _ORDERED:
                 self.own.append((position, entry))
+            elif kind == EntryKind.PATCH and entry.number:
+                self.new_paths.append(entry)
         elif entry.state == "succeeded":
             self._successes.setdefault(name, entry)
         if kind == EntryKind.SENT or self._entries[kind, name, entry.generation] is entry:

@@ -21,6 +21,7 @@ from corgi.base.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.flows.replay import older_code
 from corgi.client.flows.replay.branches import Branch, Branches, outside_branches
 from corgi.client.flows.replay.errors import StepError, as_final, leaves
 from corgi.client.flows.replay.idleness import Idleness
@@ -77,6 +78,7 @@ class Flow:
         life: That of the function's argument.
         received: The name and the number of each sent value that the function has had.
         patches: The number of its operations of that kind, like ``sagas``.
+        asked_patches: The names that the function has passed to ``patched``.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class Flow:
         self.life: int | None = 0
         self.received: set[tuple[str, int]] = set()
         self.patches = self.sagas = 0
+        self.asked_patches: set[str] = set()
         self.branches = branches
         self._loop = updates.shell.loop
         self._runner = runner
@@ -201,6 +204,15 @@ class Flow:
         """Return when an operation may have an effect. What the function has gone past is stored by then."""
         await self.facts_stored()
         await self.turns.start(operation.branch, due_ms)
+        if self.journal.new_paths:
+            self.leave_to_newer_code()
+
+    def leave_to_newer_code(self) -> None:
+        """Postpone the job, and raise CancelledError, if the function seems to lack a patch that the flow has taken."""
+        now_ms = self.updates.now_ms()
+        if waiting := older_code.postponement(self.job, self.journal, self.asked_patches, self._is_reached, now_ms):
+            self.interrupt(waiting, hides_errors=True)
+            raise asyncio.CancelledError
 
     async def start_work(self, operation: Operation) -> None:
         """Like ``start``, for a step or a call. The action of a saga is stored as begun first."""
@@ -455,6 +467,7 @@ class Flow:
     async def returned(self) -> None:
         """Keep the failed children of a function that has returned from running again."""
         if self.is_loaded and self.journal.has_open_saga:
+            self.leave_to_newer_code()
             raise StepError.mismatch("invalid-step", "the function has ended without reaching the end of its saga")
         self._pass(self._setbacks.passed_by_ending([]))
         await self.facts_stored()

@@ -10,6 +10,7 @@ from corgi.client.flows.replay.flow import Flow
 
 async def patched(flow: Flow, name: str) -> bool:
     """A flow has passed this point if its journal has an operation that the function has not reached yet."""
+    flow.asked_patches.add(name)
     if (stored := flow.journal.get(EntryKind.PATCH, name) if flow.is_loaded else None) is None:
         flow.patches += 1
         with flow.operation(f"patch {flow.patches}", EntryKind.PATCH) as operation:

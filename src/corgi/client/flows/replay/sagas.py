@@ -89,6 +89,7 @@ class OpenSaga:
             raise asyncio.CancelledError from error
         is_stopped = self._is_stopped
         if (obstacle := self._obstacle(error)) is not None:
+            flow.leave_to_newer_code()
             flow.abandon(obstacle)  # the code around the block must not catch what a later attempt may overcome
             raise asyncio.CancelledError
         was_cancelled = await self._undo("" if error is None else error_text(leaves(error)[0]))
