@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from uuid import uuid4
@@ -46,9 +46,10 @@ def plain_url(url: sa.URL) -> sa.URL:
 class Server:
     """A running server. ``url`` is for administration, and ``process`` ends at once on ``crash_signal``."""
 
-    def __init__(self, url: str, process: subprocess.Popen, crash_signal: int) -> None:
+    def __init__(self, url: str, launch: Callable[[], subprocess.Popen], crash_signal: int) -> None:
         self.url = sa.make_url(url)
-        self.process = process
+        self.process = launch()
+        self._launch = launch
         self._crash_signal = crash_signal
         self._engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
 
@@ -65,6 +66,11 @@ class Server:
     def crash(self) -> None:
         self.process.send_signal(self._crash_signal)
         self.process.wait(PATIENCE_S)
+
+    def restart(self) -> None:
+        """Start again after a crash, on the same port, and wait until the recovery has ended."""
+        self.process = self._launch()
+        eventually_sync(lambda: _answers(self))
 
     def promote(self) -> None:
         """Make a replica of PostgreSQL writable."""
@@ -127,8 +133,12 @@ def _free_port() -> int:
 
 def _serve(folder: Path, command: list, url: str, crash_signal: int) -> Iterator[Server]:
     log = folder / "log"
-    with log.open("w") as output:
-        server = Server(url, subprocess.Popen(command, user=_OWNER, cwd=folder, stderr=output), crash_signal)
+
+    def launch() -> subprocess.Popen:
+        with log.open("a") as output:
+            return subprocess.Popen(command, user=_OWNER, cwd=folder, stderr=output)
+
+    server = Server(url, launch, crash_signal)
     try:
         eventually_sync(lambda: server.process.poll() is not None or _answers(server), log.read_text)
         assert server.process.poll() is None, log.read_text()
