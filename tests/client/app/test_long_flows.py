@@ -11,6 +11,7 @@ from corgi.base import flows
 from corgi.cli.app_patches import patches_of
 from corgi.testing.plugin import corgi_embedded
 from results_support import error_of, failure_of
+from suites.known_issues import expect
 
 __all__ = ["corgi_embedded"]
 pytestmark = pytest.mark.long
@@ -282,6 +283,27 @@ async def test_flow_waits_for_the_patched_code_only_for_a_limited_time(virtual_c
         await job.send("shipped", True)
         await job.result(timeout=200)
     assert effects == ["wallet"]
+
+
+@pytest.mark.known_issue("added-step-blocks-undoing")
+async def test_cancelled_flow_undoes_an_action_after_an_added_step(virtual_cluster):
+    app, is_deployed = app_of(virtual_cluster), []
+
+    async def nothing() -> None: ...
+
+    @app.job()
+    async def buy(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            if is_deployed:
+                await job.step("added", nothing)
+            await saga.step("card", nothing, undo=nothing)
+            await job.wait_for("shipped", bool, timeout=None)
+
+    async with working(app):
+        await until_state(job := await buy.submit(), "waiting")
+        is_deployed.append(True)
+        await job.cancel()
+        expect((await failure_of(job)).state, "cancelled")
 
 
 async def test_plain_function_has_them_all(corgi_embedded):
