@@ -1,0 +1,1 @@
+"""Random business processes, checked against a ledger that the product cannot see."""
