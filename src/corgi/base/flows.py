@@ -35,6 +35,7 @@ BACKOFF = "backoff"  # the state of a failed try that its step repeats by itself
 STORED = "stored"  # the state of a FAILURE that only the retry of a dead letter repeats
 OF_WAIT = "wait"  # the state of a PASSED or a CANCELLED after which the leader refuses values
 IN_TIME = "in time"  # the state of a SENT that the leader has compared with its wait's timeout
+STAYS_OPEN = "stays open"  # the state of a MAILBOX whose later values are for the next life
 BY_TIME = "by time"  # the state of a SLEEP that ends before the first entry which is later than it
 FORMAT = 1  # of the journals that this release's workers understand: those with ``DECISIONS``
 
@@ -68,7 +69,7 @@ class EntryKind(IntEnum):
     CANCEL = 18  # from the leader: the job was cancelled inside the block
     UNDOING = 19  # text: the error that has ended the block
     UNDONE = 20
-    ACTION = 21  # name; number: its saga. The step or the call may have had an effect.
+    ACTION = 21  # name; number: its saga; generation: twice the earlier actions of that name, plus 1 for a further try
     BEGINNING = 22  # value, text: the argument and its type; number: the entries of the earlier life. Always the first.
     PATCH = 23  # name; number: 1 if the flow takes the new path
 

@@ -70,7 +70,10 @@ def _names_in(function: Callable[..., Any]) -> set[str]:
     except OSError, SyntaxError, TypeError:  # the stored patches are still found
         return set()
     calls = [one for one in nodes if isinstance(one, ast.Call) and getattr(one.func, "attr", "") == "patched"]
-    return {str(one.value) for call in calls for one in call.args if isinstance(one, ast.Constant)}
+    known = getattr(inspect.unwrap(function), "__globals__", {})
+    arguments = [one for call in calls for one in (*call.args, *[keyword.value for keyword in call.keywords])]
+    names = [known.get(one.id) if isinstance(one, ast.Name) else getattr(one, "value", None) for one in arguments]
+    return {name for name in names if isinstance(name, str)}
 
 
 async def _read(mq: Corgi, topic: str) -> _Stored:

@@ -116,6 +116,7 @@ class AppRuns:
         """Wait until nothing can run. Return the time that was skipped until then, and the timers."""
         pause_s, pause_max_s = CHECK_S
         seen, seen_at = None, 0.0
+        drained = None  # the ends after a relay that has given the apps nothing; one with a refused row always writes
         while True:
             await asyncio.sleep(pause_s)
             pause_s = min(1.2 * pause_s, pause_max_s)
@@ -124,9 +125,10 @@ class AppRuns:
                 continue
             if (state := (before.ends, before.held)) != seen:
                 seen, seen_at = state, run.loop.time()
-            if not await self._sends_and_reads_nothing(run, staying):
+            if not await self._sends_and_reads_nothing(run, staying, drains=before.ends != drained):
                 continue
             after = await self._survey()
+            drained = after.ends if after is not None and after.own_ends == before.own_ends else None
             if after is None or (after.ends, after.held) != seen or self._staying(after) != staying:
                 continue
             timers = list(self._timers(after, staying))
@@ -159,9 +161,9 @@ class AppRuns:
             flows.append(flow)
         return None if any(run.worker.is_busy for run in self._runs) else flows
 
-    async def _sends_and_reads_nothing(self, run: _Run, staying: list[Flow]) -> bool:
+    async def _sends_and_reads_nothing(self, run: _Run, staying: list[Flow], *, drains: bool) -> bool:
         await run.worker._mq.flush()
-        for outbox in filter(None, [one.app.outbox for one in self._runs if one.loop is run.loop]):
+        for outbox in filter(None, [one.app.outbox for one in self._runs if drains and one.loop is run.loop]):
             await outbox._drain(self._servers)
         return all([await flow._idleness.is_idle() for flow in staying if flow._loop is run.loop])
 

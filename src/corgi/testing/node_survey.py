@@ -31,6 +31,7 @@ class Survey:
     Attributes:
         is_busy: Whether the node has work that needs no time to pass.
         ends: The end offsets of all partitions. They change if anything is published.
+        own_ends: Those of the apps' topics and their companions.
         held: The jobs that workers have, each with the first one of its key that is in flight.
         postponed: When each postponed job is delivered again.
         retry_ms: The end of the first backoff, or of the first wait for a rate limit.
@@ -41,6 +42,7 @@ class Survey:
 
     is_busy: bool = False
     ends: list[int] = field(default_factory=list)
+    own_ends: list[int] = field(default_factory=list)
     held: dict[Place, Place] = field(default_factory=dict)
     postponed: dict[Place, float] = field(default_factory=dict)
     retry_ms: float = inf
@@ -61,6 +63,8 @@ def survey_of(node: Node, topics: Collection[str]) -> Survey:
         for log in group.machine.partitions.values():
             survey.ends.append(log.end)
             topic = node.meta.topics.by_id.get(log.topic)
+            if topic is not None and topic.name.startswith(tuple(names)):
+                survey.own_ends.append(log.end)
             if topic is None or topic.name not in names:
                 continue
             if group.machine.settled_set(GROUP, log).next_open(log.start) < log.end:

@@ -1,17 +1,19 @@
 """Flows that last: mailboxes, dates, continuing as new, and patches."""
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import sqlalchemy as sa
 from app_support import app_of, steps_of, until_state, working
 
 import corgi
 from corgi.base import flows
 from corgi.cli.app_patches import patches_of
+from corgi.contrib.sqlalchemy import StoredOutbox, stored_outbox_table
 from corgi.testing.plugin import corgi_embedded
 from results_support import error_of, failure_of
-from suites.known_issues import expect
 
 __all__ = ["corgi_embedded"]
 pytestmark = pytest.mark.long
@@ -226,7 +228,7 @@ async def test_new_patch_keeps_the_winner_of_two_branches(virtual_cluster):
 
 
 def shop_of(cluster, version, effects):
-    """Version 1 pays by card, 2 has a patch for wallets, 3 has removed the patch, and 4 has renamed its step."""
+    """Version 1 pays by card, 2 has a patch for wallets, and 3 has removed the patch."""
     app = app_of(cluster)
 
     @app.job()
@@ -241,7 +243,7 @@ def shop_of(cluster, version, effects):
             if version == 1 or (version == 2 and not await job.patched("wallets")):
                 await saga.step("card", act, "card", undo=undo)
             else:
-                await job.sleep("check" if version < 4 else "renamed", "1s")
+                await job.sleep("check", "1s")
                 await saga.step("wallet", act, "wallet", undo=undo)
             await job.wait_for("shipped", bool, timeout=None)
 
@@ -261,7 +263,7 @@ async def test_worker_without_the_patch_leaves_a_patched_flow_to_newer_ones(virt
     job = await paid_by_wallet(virtual_cluster, effects := [])
     async with working(shop_of(virtual_cluster, 1, effects)):
         await (job.cancel() if is_cancelled else job.send("shipped", True))
-        await asyncio.sleep(300)
+        await asyncio.sleep(30)
     assert effects == ["wallet"]
     async with working(shop_of(virtual_cluster, 2, effects)):
         await until_state(job, "cancelled" if is_cancelled else "succeeded")
@@ -274,36 +276,6 @@ async def test_worker_that_has_removed_the_patch_continues_at_once(virtual_clust
         await job.send("shipped", True)
         await job.result(timeout=1)
     assert effects == ["wallet"]
-
-
-async def test_flow_waits_for_the_patched_code_only_for_a_limited_time(virtual_cluster, monkeypatch):
-    monkeypatch.setattr("corgi.client.flows.replay.older_code.WAIT_S_MAX", 100)
-    job = await paid_by_wallet(virtual_cluster, effects := [])
-    async with working(shop_of(virtual_cluster, 4, effects)):
-        await job.send("shipped", True)
-        await job.result(timeout=200)
-    assert effects == ["wallet"]
-
-
-@pytest.mark.known_issue("added-step-blocks-undoing")
-async def test_cancelled_flow_undoes_an_action_after_an_added_step(virtual_cluster):
-    app, is_deployed = app_of(virtual_cluster), []
-
-    async def nothing() -> None: ...
-
-    @app.job()
-    async def buy(job: corgi.Context) -> None:
-        async with job.saga() as saga:
-            if is_deployed:
-                await job.step("added", nothing)
-            await saga.step("card", nothing, undo=nothing)
-            await job.wait_for("shipped", bool, timeout=None)
-
-    async with working(app):
-        await until_state(job := await buy.submit(), "waiting")
-        is_deployed.append(True)
-        await job.cancel()
-        expect((await failure_of(job)).state, "cancelled")
 
 
 async def test_plain_function_has_them_all(corgi_embedded):
@@ -341,3 +313,80 @@ async def test_continued_flow_is_judged_by_its_latest_argument(virtual_cluster):
         await asyncio.sleep(15)
     async with working(new):
         assert await job.result() == "basic"
+
+
+async def test_worker_without_a_patch_does_not_take_the_other_path(virtual_cluster):
+    app, code, charges = app_of(virtual_cluster), ["patched"], []
+
+    @app.job()
+    async def pay(job: corgi.Context) -> None:
+        is_new = code == ["cleaned"] or (code == ["patched"] and await job.patched("bank"))
+        await job.step("new" if is_new else "old", charges.append, is_new, returns=None)
+        await job.wait_for("go", int, timeout=None)
+        await job.step("receipt", charges.append, "receipt", returns=None)
+
+    async with working(app):
+        await until_state(job := await pay.submit(), "waiting")
+        code[0] = "old"
+        virtual_cluster.leap(2 * DAY_S)
+        await job.send("go", 1)
+        await until_state(job, "retrying")
+        code[0] = "cleaned"
+        await job.result()
+    assert charges == [True, "receipt"]
+
+
+async def test_removed_step_does_not_decide_a_later_patch(virtual_cluster):
+    app, is_deployed = app_of(virtual_cluster), []
+
+    @app.job()
+    async def onboard(job: corgi.Context) -> bool:
+        if not is_deployed:
+            await job.sleep("removed", 0)
+        await job.wait_for("go", int, timeout=None)
+        return await job.patched("welcome")
+
+    async with working(app):
+        job = await onboard.submit()
+        await asyncio.sleep(5)
+        is_deployed.append(True)
+        await job.send("go", 1)
+        assert await job.result()
+
+
+async def test_value_between_two_lives_is_accepted(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(continues=True)
+    async def subscription(end: datetime, job: corgi.Context) -> int:
+        async for value in job.receive("changes", int, until=end):
+            return value
+        return await job.continue_as_new(end + timedelta(days=30))
+
+    async with working(app):
+        await until_state(job := await subscription.submit(await now(app) + timedelta(seconds=10)), "waiting")
+    await asyncio.sleep(20)
+    assert await job.send("changes", 7)
+    async with working(app):
+        assert await job.result() == 7
+
+
+async def test_refused_value_in_the_outbox_does_not_hold_the_clock(corgi_embedded, tmp_path):
+    engine, metadata = sa.create_engine(f"sqlite:///{tmp_path}/shop.db"), sa.MetaData()
+    table = stored_outbox_table(metadata, "unsent")
+    metadata.create_all(engine)
+    app = corgi.App("shop", outbox=StoredOutbox(engine, table, producer="shop"))
+
+    @app.job()
+    async def order(job: corgi.Context) -> None:
+        with suppress(corgi.WaitTimeoutError):
+            await job.wait_for("approval", bool, timeout="1h")
+        await job.sleep("delivery", "1d")
+
+    job = await order.submit(name="late")
+    await corgi_embedded.advance(app, "2h")
+    with engine.begin() as connection:
+        order.sync.named("late").send_in(connection, "approval", True)
+    await corgi_embedded.advance(app, "2d")
+    engine.dispose()
+    assert (await job.status()).state == "succeeded"

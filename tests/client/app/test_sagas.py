@@ -403,6 +403,62 @@ async def test_cancellation_undoes_the_actions_after_a_new_patch(virtual_cluster
     assert ledger == ["do a", "undo a"]
 
 
+async def test_refusal_after_an_unknown_outcome_is_undone(virtual_cluster, ledger):
+    app = app_of(virtual_cluster)
+
+    async def charge(what: str) -> None:
+        await (ledger.decline if ledger else ledger.time_out)(what)
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            await saga.step("a", charge, "a", undo=ledger.undo, final=DeclinedError)
+
+    async with working(app):
+        await failure_of(await book.submit())
+    assert ledger == ["try a", "undo a"]
+
+
+async def test_each_use_of_a_name_has_its_undo(virtual_cluster, ledger):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            with suppress(TimeoutError):
+                await saga.step("pay", ledger.time_out, "card", undo=ledger.undo)
+            await saga.step("pay", ledger.do, "invoice", undo=ledger.undo)
+            await job.wait_for("never", str, timeout="1s")
+
+    async with working(app):
+        await failure_of(await book.submit())
+    assert ledger == ["try card", "do invoice", "undo invoice", "undo card"]
+
+
+@pytest.mark.parametrize("added", ["patch", "action", "sleep"])
+async def test_cancellation_finds_the_actions_behind_what_a_deploy_has_added(virtual_cluster, ledger, added):
+    app, deploy = app_of(virtual_cluster), []
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            await saga.step("a", ledger.do, "a", undo=ledger.undo)
+            if "action" in deploy or ("patch" in deploy and await job.patched("new")):
+                await saga.step("new", ledger.do, "new", undo=ledger.undo)
+            if "sleep" in deploy:
+                await job.sleep("new", "1s")
+            await saga.step("b", ledger.do, "b", undo=ledger.undo)
+            await job.wait_for("never", str, timeout=None)
+
+    async with working(app):
+        await until_state(job := await book.submit(), "waiting")
+        deploy.append(added)
+        await job.cancel()
+        assert (await failure_of(job)).state == "cancelled"
+    assert [one for one in ledger if "new" not in one] == ["do a", "do b", "undo b", "undo a"]
+    assert ledger.count("do new") == ledger.count("undo new") == (added == "action")
+
+
 @pytest.mark.parametrize("where", ["saga", "task"])
 async def test_misplaced_saga_is_refused(virtual_cluster, where):
     app = app_of(virtual_cluster)

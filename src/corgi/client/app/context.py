@@ -273,7 +273,8 @@ class Context:
         Args:
             name: The name of the mailbox. The wait for each value is a step, "NAME #1" and so on.
             type_: The type of the values. One that does not fit is set aside.
-            until: The time after which the mailbox refuses values. The iteration ends when it has had the others.
+            until: The iteration ends when no value is left after this time. Later values are refused, unless the
+                function can continue as new.
             timeout: The iteration also ends when no value has come for this long.
         """
         return Values(self._operations, name, value_type(Annotated[type_, "JSON"]), until, timeout)

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypedDict, TypeVar, TypeVarTuple
 
+from corgi.base.flows import Entry
 from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 from corgi.client.arguments import Duration, Headers
 from corgi.client.flows.replay import calls, checkpoints, tries
@@ -55,7 +56,7 @@ AnyCallee = Callee[*tuple[Any, ...], Any]
 
 
 class Operations(NamedTuple):
-    """``attempt`` is None in a direct call. The hooks receive ``context``. A ``saga`` is the number of an open one."""
+    """``attempt`` is None in a direct call. The hooks receive ``context``."""
 
     attempt: Steps | None
     context: object
@@ -77,11 +78,11 @@ class Operations(NamedTuple):
         arguments: tuple[Any, ...],
         given: StepArguments,
         in_thread: InThread | None = None,
-        saga: int = 0,
+        action: Entry | None = None,
     ) -> Any:
         type_, options = _step_arguments(name, work, given)
         flow, run = self.flow(name), partial(self._run, name, partial(work, *arguments), in_thread)
-        return await (run() if flow is None else tries.step(flow, name, type_, run, options, saga))
+        return await (run() if flow is None else tries.step(flow, name, type_, run, options, action))
 
     async def transaction(
         self,
@@ -111,9 +112,11 @@ class Operations(NamedTuple):
         flow = self.flow(name)
         await (run() if flow is None else tries.step(flow, name, value_type(None), run, NO_OPTIONS))
 
-    async def call(self, name: str, function: AnyCallee, call: Call, *, raises: bool, saga: int = 0) -> list[Any]:
+    async def call(
+        self, name: str, function: AnyCallee, call: Call, *, raises: bool, action: Entry | None = None
+    ) -> list[Any]:
         if (flow := self.flow(name)) is not None:
-            return await calls.call(flow, name, call, raises=raises, saga=saga)
+            return await calls.call(flow, name, call, raises=raises, action=action)
         return [await function._run_here(job) for job in call.jobs]
 
     def _run(self, name: str, work: partial[Any], in_thread: InThread | None) -> Awaitable[Any]:

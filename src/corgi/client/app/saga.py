@@ -6,17 +6,16 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol, Unpack, cast, overload
 
+from corgi.base.flows import Entry, EntryKind
 from corgi.client.app.operations import Callee, Operations, StepArguments, child_of
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.flows.replay import calls
 from corgi.client.flows.replay.errors import StepError, as_final
-from corgi.client.flows.replay.sagas import Action, OpenSaga, Work
+from corgi.client.flows.replay.sagas import Action, OpenSaga
 from corgi.client.flows.replay.step_work import InThread
 from corgi.client.flows.replay.threads import Caller
 from corgi.client.flows.requests import step_name
 from corgi.client.publish.publishing import Key
-
-UNDO = "undo "  # before the name of an action
 
 
 class Run(Protocol):
@@ -45,8 +44,8 @@ class Saga:
         if self._open is not None:
             await self._open.end(error)
         elif error is not None:  # a direct call has no later attempt
-            for action in [one for one in reversed(actions) if not one.has_failed]:
-                await action.undo()
+            for action in [one for one in reversed(actions) if not one.is_refused]:
+                await action.undo(action.undo_name)
 
     @overload
     async def step[*A, R](
@@ -74,7 +73,7 @@ class Saga:
         undo: Callable[[*A], object],
         **options: Unpack[StepArguments],
     ) -> Any:
-        """Like `Context.step`. `undo` becomes the step "undo NAME", unless `work` has raised a final error."""
+        """Like `Context.step`. `undo` becomes the step "undo NAME", unless the only try has raised a final error."""
         return await self._step(name, work, arguments, undo, options, None)
 
     async def call[*A, R](
@@ -84,10 +83,10 @@ class Saga:
         operations = self._operations
         call, undoing = (child_of(one, argument, key) for one in (function, undo))
 
-        action = self._add(name, partial(operations.call, UNDO + name, undo, undoing, raises=True))
+        action = self._add(name, lambda own: operations.call(own, undo, undoing, raises=True))
         if (flow := operations.flow(name)) is not None:
             action.end_child = partial(calls.end_children, flow, name, call)
-        [result] = await operations.call(name, function, call, raises=True, saga=self._number)
+        [result] = await operations.call(name, function, call, raises=True, action=action.entry)
         return cast("R", result)
 
     async def _step(
@@ -102,27 +101,23 @@ class Saga:
         if not callable(undo):
             raise StepError("invalid-step", f"the undo of the step {name!r} is not a function")
         operations = self._operations
-        action = self._add(name, lambda: operations.undo(UNDO + name, partial(undo, *arguments), self._in_thread))
+        action = self._add(name, lambda own: operations.undo(own, partial(undo, *arguments), self._in_thread))
         try:
-            return await operations.step(name, work, arguments, options, in_thread, self._number)
+            return await operations.step(name, work, arguments, options, in_thread, action.entry)
         except Exception as error:
             is_refusal = isinstance(error, Rejected) and not isinstance(error, StepError)
-            action.has_failed = is_refusal or isinstance(error, options.get("final", ()))
+            action.is_refused = is_refusal or isinstance(error, options.get("final", ()))
             raise
 
-    @property
-    def _number(self) -> int:
-        return 0 if self._open is None else self._open.number
-
-    def _add(self, name: str, undo: Work) -> Action:
-        """An action that is tried again under its name has one undo."""
+    def _add(self, name: str, undo: Callable[[str], Awaitable[object]]) -> Action:
         if self._actions is None:
             raise StepError("invalid-step", f"the action {name!r} is outside the block of its saga")
         with as_final:
-            step_name(UNDO + step_name(name))
-        self._actions[:] = [action for action in self._actions if action.name != name]
-        self._actions.append(Action(name, undo))
-        return self._actions[-1]
+            step_name(name)
+            action = Action(Entry(EntryKind.ACTION, name) if self._open is None else self._open.entry_for(name), undo)
+            step_name(action.undo_name)
+        self._actions.append(action)
+        return action
 
 
 class BlockingSaga:

@@ -30,7 +30,7 @@ def with_waits(head: Head, entries: Sequence[Entry], now_ms: int) -> Head:
         elif kind == EntryKind.MAILBOX:
             mailboxes = tuple(dict.fromkeys([*mailboxes, name]))
             sent = tuple([digest for digest in sent if not digest.startswith(name)])
-            deadlines[name] = deadline_ms
+            deadlines[name] = FOREVER_MS if entry.state == flows.STAYS_OPEN else deadline_ms
         elif kind == EntryKind.WAIT and not entry.text:
             deadlines[name] = CLOSED if any(digest.startswith(name) for digest in sent) else deadline_ms
         elif entry.state == flows.OF_WAIT or (kind == EntryKind.ELAPSED and name in deadlines):

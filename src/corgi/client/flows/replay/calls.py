@@ -24,15 +24,15 @@ from corgi.client.results.watch import JobWatch
 RETRIED_RECHECK_MS = 600_000  # after which a caller checks a child that runs again; a reopened one may send no notice
 
 
-async def call(flow: Flow, name: str, jobs: Call, *, raises: bool, saga: int = 0) -> list[Any]:
+async def call(flow: Flow, name: str, jobs: Call, *, raises: bool, action: Entry | None = None) -> list[Any]:
     """Return the result or the ``JobFailed`` of each child, once all have ended."""
     with flow.operation(name, EntryKind.CALL) as operation:
-        operation.saga = saga
+        operation.action = action
         await flow.load()
         return await _Calling(flow, operation, jobs).results(raises=raises)
 
 
-async def end_children(flow: Flow, name: str, jobs: Call) -> bool:
+async def end_children(flow: Flow, name: str, jobs: Call, undo: str) -> bool:
     """Return once no child of a call runs, or can run again. Return whether any may have had an effect."""
     journal, stored = flow.journal, flow.journal.get(EntryKind.CALL, name, flow.journal.generation_of(name))
     if stored is None:
@@ -41,7 +41,7 @@ async def end_children(flow: Flow, name: str, jobs: Call) -> bool:
     def with_outcomes() -> list[tuple[Child, Entry | None]]:
         return [(child, journal.outcome(child[2])) for child in journal.children_of(stored)]
 
-    with flow.operation(f"end of {flows.digest_of_name(name).hex()}", EntryKind.OUTCOME) as operation:
+    with flow.operation(f"before {flows.digest_of_name(undo).hex()}", EntryKind.OUTCOME) as operation:
         children, offsets = Children(flow.updates, flow.job, journal, name, jobs), None
         others = [child for child, outcome in with_outcomes() if outcome is None or outcome.state == "dead"]
         while others and offsets is None and (route := await children.route(creates=False)) is not None:

@@ -7,9 +7,11 @@ their failures, and ``idleness`` decides what happens when all of them wait.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from math import inf
 from typing import Any, TypeVar, cast
 
@@ -45,7 +47,7 @@ class Operation:
 
     Attributes:
         state: That of the entries which end it without a value.
-        saga: The number of the saga whose action it is, or 0.
+        action: Its ACTION entry, if it is the action of a saga.
     """
 
     name: str
@@ -57,7 +59,7 @@ class Operation:
     generation: int = -1
     setback: Setback | None = None
     state: str = ""
-    saga: int = 0
+    action: Entry | None = None
 
     def __enter__(self) -> Operation:
         return self
@@ -75,9 +77,9 @@ class Flow:
         loaded_end: The position of the last operation that earlier attempts have stored.
         has_unstored_facts: Whether the function has seen something that the journal cannot have.
         failure: The error with which the attempt fails, whatever the function does after ``abandon``.
-        life: That of the function's argument.
+        continues: Whether the function can continue as new. Otherwise it has the argument of the first life.
         received: The name and the number of each sent value that the function has had.
-        patches: The number of its operations of that kind, like ``sagas``.
+        patches: The number of its operations of that kind, like ``sagas``, and by name like ``actions``.
         asked_patches: The names that the function has passed to ``patched``.
     """
 
@@ -97,10 +99,11 @@ class Flow:
         self.loaded_end = -1
         self.has_unstored_facts = False
         self.failure: Exception | None = None
-        self.life: int | None = 0
+        self.continues = False
         self.received: set[tuple[str, int]] = set()
-        self.patches = self.sagas = 0
         self.asked_patches: set[str] = set()
+        self.patches = self.sagas = 0
+        self.actions: Counter[str] = Counter()
         self.branches = branches
         self._loop = updates.shell.loop
         self._runner = runner
@@ -168,11 +171,10 @@ class Flow:
             journal = self.journal
             self._listed = {name: entry for name, entry in journal.last_failures.items() if entry.number < journal.run}
             self.loaded_end = journal.own[-1][0] if journal.own else -1
-            if self.life not in (None, journal.life):
+            if journal.life and not self.continues:
                 text = "the job has continued as new, but its function lacks continues=True"
                 self.refuse_replay(StepError.mismatch("invalid-step", text))
                 raise asyncio.CancelledError
-            self.life = journal.life
 
     async def load_decisions(self, feature: str) -> None:
         """Like ``load``, for an operation that only a cluster of the newest level supports."""
@@ -208,18 +210,20 @@ class Flow:
             self.leave_to_newer_code()
 
     def leave_to_newer_code(self) -> None:
-        """Postpone the job, and raise CancelledError, if the function seems to lack a patch that the flow has taken."""
+        """End the attempt, and raise CancelledError, if the function seems to lack a patch that the flow has taken."""
         now_ms = self.updates.now_ms()
-        if waiting := older_code.postponement(self.job, self.journal, self.asked_patches, self._is_reached, now_ms):
-            self.interrupt(waiting, hides_errors=True)
+        if ending := older_code.ending(self.job, self.journal, self.asked_patches, self._is_reached, now_ms):
+            self.interrupt(ending, hides_errors=True)
             raise asyncio.CancelledError
 
     async def start_work(self, operation: Operation) -> None:
-        """Like ``start``, for a step or a call. The action of a saga is stored as begun first."""
+        """Like ``start``, for a step or a call. The action of a saga is stored as begun first, or as repeated."""
         await self.start(operation)
-        if operation.saga and self.journal.get(EntryKind.ACTION, operation.name) is None:
-            await self.update(Entry(EntryKind.ACTION, operation.name, None, operation.saga))
-            await self.start(operation)
+        if (action := operation.action) is not None:
+            tries = [action, replace(action, generation=action.generation + 1)]
+            if new := [one for one in tries if self.journal.get(one.kind, one.name, one.generation) is None]:
+                await self.update(new[0])
+                await self.start(operation)
 
     async def drained(self, is_awaited: Callable[[Branch], bool]) -> None:
         """Return when none of these branches is in an operation."""
@@ -229,8 +233,14 @@ class Flow:
             await asyncio.shield(self._ended_one)
 
     def has_reached_all(self) -> bool:
-        """Return whether the function has begun every operation in the journal."""
-        return all(self._is_reached(entry) for _, entry in self.journal.own)
+        """Return whether no stored operation is still to come. A deploy may have removed earlier ones."""
+        is_alone = len(self.branches.live) <= 1
+        return all(self._is_reached(entry) for _, entry in self.journal.own[-1 if is_alone else 0 :])
+
+    def has_reached_none(self, first: int, end: int) -> bool:
+        """Return whether the function has reached no operation that is stored in this range of positions."""
+        later = takewhile(lambda own: own[0] >= first, reversed(self.journal.own))
+        return not any(self._is_reached(entry) for position, entry in later if position < end)
 
     async def begin(self, operation: Operation, new: Callable[[], Entry]) -> Entry:
         """Return the entry with which a try begins. ``new`` makes it if there is none."""
@@ -310,6 +320,8 @@ class Flow:
             return False
         if entry.kind == EntryKind.CANCELLED:
             return (operation.use, operation.setback is not None) > (entry.generation, False)
+        if entry.kind == EntryKind.ACTION:
+            return operation.action is None or operation.action.generation + 1 >= entry.generation
         if entry.kind == EntryKind.STEP:
             return self.journal.get(EntryKind.PASSED, entry.name, operation.generation) is None
         return operation.generation >= entry.generation

@@ -6,6 +6,7 @@
 
 Code from which the patch was removed does not ask either. But it reaches the operation that follows the patch in the
 journal, and the old code begins another. A later deploy may have changed that very operation, so the wait is limited.
+After that the attempts fail.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Container
 
+from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry
 from corgi.client.consume.delivered import Delivered, location
 from corgi.client.consume.retry_policy import Waiting
@@ -24,9 +26,9 @@ UNSURE_WAIT_S_MAX = 600.0  # the same, if no operation follows it
 DELAY_S_MIN, DELAY_S_MAX = 1.0, 60.0  # of one postponement, which is a quarter of the patch's age
 
 
-def postponement(
+def ending(
     job: Delivered[bytes], journal: Journal, asked: Container[str], is_reached: Callable[[Entry], bool], now_ms: float
-) -> Waiting | None:
+) -> Exception | None:
     """Return what ends the attempt, if the function stands at a patch that it has not ``asked`` for."""
     unasked = [patch for patch in journal.new_paths if patch.name not in asked]
     if not unasked:
@@ -41,7 +43,12 @@ def postponement(
     for patch in unasked:
         age_s = (now_ms - patch.time_ms) / 1000
         end, limit_s = (journal.count, UNSURE_WAIT_S_MAX) if after is None else (after, WAIT_S_MAX)
-        if before < journal.position(patch) < end and age_s < limit_s:
+        if not before < journal.position(patch) < end:
+            continue
+        if age_s < limit_s:
             logger.warning("%s waits for a worker whose code has the patch %r", location(job), patch.name)
             return Waiting(min(max(age_s / 4, DELAY_S_MIN), DELAY_S_MAX))
+        if after is not None:
+            text = f"the flow has taken the new path of the patch {patch.name!r}, which this worker's code lacks"
+            return CorgiError("invalid-step", text, hint="deploy code that has the first step of that path")
     return None

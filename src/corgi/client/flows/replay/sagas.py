@@ -29,15 +29,20 @@ Work = Callable[[], Awaitable[object]]
 
 @dataclass(slots=True)
 class Action:
-    """``has_failed`` says that it has had no effect for certain, so that nothing is to be undone.
+    """``undo`` takes the name of its step or call. ``is_refused`` says that the last try has had no effect.
 
-    ``end_child`` returns once the child of a call cannot run, and whether that may have had an effect.
+    ``end_child`` takes that name too. It returns once the child of a call cannot run, and whether it was stored.
     """
 
-    name: str
-    undo: Work
-    end_child: Work | None = None
-    has_failed: bool = False
+    entry: flows.Entry
+    undo: Callable[[str], Awaitable[object]]
+    end_child: Callable[[str], Awaitable[bool]] | None = None
+    is_refused: bool = False
+
+    @property
+    def undo_name(self) -> str:
+        earlier = self.entry.generation // 2
+        return f"undo {self.entry.name}" + (f" #{earlier + 1}" if earlier else "")
 
 
 class Attempt(Protocol):
@@ -83,8 +88,9 @@ class OpenSaga:
             except asyncio.CancelledError as cancelled:
                 error = cancelled
             else:
-                flow.turns.stopper = None
-                return
+                if self._journal.stop_of(self.number) is None:
+                    flow.turns.stopper = None
+                    return
         if flow.is_over():
             raise asyncio.CancelledError from error
         is_stopped = self._is_stopped
@@ -104,8 +110,19 @@ class OpenSaga:
             undoing = self._entry(EntryKind.UNDOING)
             raise FinalError("" if undoing is None else undoing.text) from None
 
+    def entry_for(self, name: str) -> flows.Entry:
+        """Return the entry of the function's next action."""
+        self._flow.actions[name] += 1
+        return flows.Entry(EntryKind.ACTION, name, None, self.number, generation=2 * (self._flow.actions[name] - 1))
+
     def stop_position(self) -> int | None:
-        return None if self._is_stopped else self._journal.stop_of(self.number)
+        """A stop waits for the steps that a deploy has put before a stored action, which must be found."""
+        stop = None if self._is_stopped else self._journal.stop_of(self.number)
+        if stop is None:
+            return None
+        actions = [self._journal.position(one) for one in self._journal.actions if one.number == self.number]
+        last = max([position for position in actions if position < stop], default=None)
+        return None if last is not None and self._flow.has_reached_none(last, stop) else stop
 
     def reaches_to(self) -> int:
         """Every operation that was stored before the undoing had begun before the stop."""
@@ -130,8 +147,9 @@ class OpenSaga:
 
     def _obstacle(self, error: BaseException | None) -> Exception | None:
         """Return the error with which this attempt fails instead of undoing."""
-        names = {action.name for action in self.actions}
-        lost = next((one for one in self._journal.actions if one.number == self.number and one.name not in names), None)
+        known = {(action.entry.name, action.entry.generation // 2) for action in self.actions}
+        stored = [one for one in self._journal.actions if one.number == self.number]
+        lost = next((one for one in stored if (one.name, one.generation // 2) not in known), None)
         if not isinstance(error, Exception):
             text = f"the saga has taken the action {lost and lost.name!r}, which the function no longer reaches"
             return None if lost is None else StepError.mismatch("invalid-step", text)
@@ -178,11 +196,13 @@ class OpenSaga:
 
     async def _end_child(self, action: Action) -> None:
         if action.end_child is not None and self._may_have_effect(action):
-            action.has_failed = not await action.end_child()
+            action.is_refused = not await action.end_child(action.undo_name)
 
     async def _undo_if_begun(self, action: Action) -> None:
         if self._may_have_effect(action):
-            await action.undo()
+            await action.undo(action.undo_name)
 
     def _may_have_effect(self, action: Action) -> bool:
-        return self._journal.get(EntryKind.ACTION, action.name) is not None and not action.has_failed
+        """A refusal says nothing about the tries before it."""
+        entry = action.entry
+        return self._journal.get(entry.kind, entry.name, entry.generation + action.is_refused) is not None

@@ -71,7 +71,7 @@ class Steps:
     async def latest_argument(self) -> Message[bytes] | None:
         """Return the argument with which the job has continued as new, if it has."""
         flow = self.flow()
-        flow.life = None
+        flow.continues = True
         await flow.load()
         return argument_in(flow.journal)
 
@@ -101,7 +101,7 @@ class Steps:
 
     @property
     def life(self) -> int:
-        return 0 if self._flow is None else self._flow.life or 0
+        return self._flow.journal.life if self._flow is not None and self._flow.continues else 0
 
     @property
     def is_waiting(self) -> bool:

@@ -51,10 +51,15 @@ NO_OPTIONS = StepOptions()
 
 
 async def step(
-    flow: Flow, name: str, type_: ValueType, work: Callable[[], Awaitable[Any]], options: StepOptions, saga: int = 0
+    flow: Flow,
+    name: str,
+    type_: ValueType,
+    work: Callable[[], Awaitable[Any]],
+    options: StepOptions,
+    action: Entry | None = None,
 ) -> Any:
     with flow.operation(name, EntryKind.STEP) as operation:
-        operation.saga = saga
+        operation.action = action
         if not flow.is_loaded:
             await flow.load()
         if (stored := flow.journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):

@@ -62,7 +62,7 @@ class Mailbox:
             await flow.load_decisions("a mailbox")
             operation.generation = 0
             if flow.journal.get(EntryKind.MAILBOX, name, number) is None:
-                entry = Entry(EntryKind.MAILBOX, name, None, until_ms(), generation=number)
+                entry = Entry(EntryKind.MAILBOX, name, None, until_ms(), "", number, flows.STAYS_OPEN * flow.continues)
                 await flow.start(operation)
                 await flow.update(entry)
             return cast("Entry", flow.journal.get(EntryKind.MAILBOX, name, number))
