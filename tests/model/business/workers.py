@@ -62,7 +62,9 @@ class Worker:
         stopping = asyncio.create_task(self._stop.wait())
         await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
         if not self.is_killed:
-            await running
+            await asyncio.wait([running])  # it can still be killed while it stops
+        if not self.is_killed:
+            running.result()
         elif self._run.is_virtual:
             self._run.site.kill(self._mq)
         running.cancel()
