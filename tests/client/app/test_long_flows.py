@@ -375,7 +375,8 @@ async def test_refused_value_in_the_outbox_does_not_hold_the_clock(corgi_embedde
     engine, metadata = sa.create_engine(f"sqlite:///{tmp_path}/shop.db"), sa.MetaData()
     table = stored_outbox_table(metadata, "unsent")
     metadata.create_all(engine)
-    app = corgi.App("shop", outbox=StoredOutbox(engine, table, producer="shop"))
+    outbox = StoredOutbox(engine, table, producer="shop", servers=corgi_embedded.servers)
+    app = corgi.App("shop", outbox=outbox)
 
     @app.job()
     async def order(job: corgi.Context) -> None:
@@ -385,8 +386,9 @@ async def test_refused_value_in_the_outbox_does_not_hold_the_clock(corgi_embedde
 
     job = await order.submit(name="late")
     await corgi_embedded.advance(app, "2h")
-    with engine.begin() as connection:
-        order.sync.named("late").send_in(connection, "approval", True)
-    await corgi_embedded.advance(app, "2d")
+    with outbox:
+        with engine.begin() as connection:
+            order.sync.named("late").send_in(connection, "approval", True)
+        await corgi_embedded.advance(app, "2d")
     engine.dispose()
     assert (await job.status()).state == "succeeded"

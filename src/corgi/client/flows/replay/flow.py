@@ -221,7 +221,7 @@ class Flow:
         await self.start(operation)
         if (action := operation.action) is not None:
             tries = [action, replace(action, generation=action.generation + 1)]
-            if new := [one for one in tries if self.journal.get(one.kind, one.name, one.generation) is None]:
+            if new := [one for one in tries if self.journal.get(EntryKind.ACTION, one.name, one.generation) is None]:
                 await self.update(new[0])
                 await self.start(operation)
 

@@ -205,4 +205,4 @@ class OpenSaga:
     def _may_have_effect(self, action: Action) -> bool:
         """A refusal says nothing about the tries before it."""
         entry = action.entry
-        return self._journal.get(entry.kind, entry.name, entry.generation + action.is_refused) is not None
+        return self._journal.get(EntryKind.ACTION, entry.name, entry.generation + action.is_refused) is not None
