@@ -1,6 +1,6 @@
-"""Flows on three local nodes: waking a parent, 100,000 that wait, and long flows.
+"""Flows on three local nodes: waking a parent, 100,000 that wait, long flows, and sagas.
 
-    python benchmarks/flows.py [--only wake,waiting,long] [--rounds 5] [--scale 1]
+    python benchmarks/flows.py [--only wake,waiting,long,sagas] [--rounds 5] [--scale 1]
 
 Workers run in this process, except for that of the waiting flows. Half of those wait for a value, and half for a child
 that nobody runs. --scale multiplies all counts and durations. `peers.py --peers dbos` compares flows with DBOS.
@@ -25,6 +25,8 @@ CHILD_FUNCTIONS = 4  # some share their parent's Paxos group and leader, and som
 WAITING = 100_000
 STEPS = 1_000
 STEPS_PER_WAIT = 10
+SAGAS = 1_000
+ACTIONS = 3  # of each saga
 SETTLE_S = 10
 WAITING_APP = """
 import os, time, corgi
@@ -111,7 +113,34 @@ async def long(bench: Bench) -> None:
     print(f"{steps:,} steps: {median(longs):.2f} s, a tenth {median(shorts):.2f} s, ratio {ratio(longs, shorts)}")
 
 
-MEASUREMENTS = {"wake": wake, "long": long, "waiting": waiting}
+async def sagas(bench: Bench) -> None:
+    app = new_app(bench)
+
+    @app.job()
+    async def with_steps(job: corgi.Context) -> None:
+        for number in range(ACTIONS):
+            await job.step(f"step{number}", now)
+
+    @app.job()
+    async def with_saga(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            for number in range(ACTIONS):
+                await saga.step(f"step{number}", now, undo=now)
+
+    async def seconds_of(flow: corgi.Function[None]) -> float:
+        began = time.perf_counter()
+        jobs = await asyncio.gather(*[flow.submit() for _ in range(count)])
+        await asyncio.gather(*[job.result(PATIENCE_S) for job in jobs])
+        return time.perf_counter() - began
+
+    count = bench.scaled(SAGAS)
+    async with running(lambda stop: app.run(bench.worker, stop=stop)):
+        await asyncio.gather(*[one.request(timeout=PATIENCE_S) for one in (with_saga, with_steps)])
+        slow, fast = await bench.in_turn(partial(seconds_of, with_saga), partial(seconds_of, with_steps))
+    print(f"{count:,} sagas: {median(slow):.2f} s, as plain steps {median(fast):.2f} s, ratio {ratio(slow, fast)}")
+
+
+MEASUREMENTS = {"wake": wake, "long": long, "sagas": sagas, "waiting": waiting}
 
 
 async def main(cluster: Target, names: list[str], rounds: int, scale: float) -> None:
