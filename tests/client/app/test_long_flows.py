@@ -392,3 +392,20 @@ async def test_refused_value_in_the_outbox_does_not_hold_the_clock(corgi_embedde
         await corgi_embedded.advance(app, "2d")
     engine.dispose()
     assert (await job.status()).state == "succeeded"
+
+
+async def test_sleep_with_the_name_of_a_mailbox_leaves_it_open(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def listen(job: corgi.Context) -> list[int]:
+        early = [one async for one in job.receive("numbers", int, timeout="1s")]
+        await job.sleep("numbers", "1s")
+        await job.sleep("busy", "10s")
+        return [*early, await anext(job.receive("numbers", int))]
+
+    async with working(app):
+        job = await listen.submit()
+        await asyncio.sleep(5)
+        assert await job.send("numbers", 7)
+        assert await job.result() == [7]

@@ -25,6 +25,8 @@ def with_waits(head: Head, entries: Sequence[Entry], now_ms: int) -> Head:
         deadline_ms = FOREVER_MS if entry.number < 0 else now_ms + entry.number
         if kind == EntryKind.SET_ASIDE:
             sent = tuple([digest for digest in sent if digest != entry.value])
+        elif name in mailboxes and kind != EntryKind.MAILBOX:
+            continue  # a step may have the same name, but only the mailbox sets its deadline
         elif _is_repeated(entry):
             deadlines.pop(name, None)
         elif kind == EntryKind.MAILBOX:
