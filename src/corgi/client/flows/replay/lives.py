@@ -61,6 +61,8 @@ async def begin_next_life(flow: Flow, job: Message[bytes]) -> None:
             if error.code != "checkpoint-moved":
                 raise
             await flow.updates.update(flow.job, journal, ())
+            if journal.count == entries[0].number:  # an overlapping attempt has opened a saga, so a replay must decide
+                return
         else:
             return
 
