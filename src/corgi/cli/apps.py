@@ -1,4 +1,4 @@
-"""``corgi app``: compare the cluster with what the functions of an app declare, and store that."""
+"""``corgi app``: compare the cluster with an app's declarations, and store them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FIELDS = ("topic", "subject", "state", "stored", "declared", "command")
 
 app = App(
     name="app",
-    help="Compare the cluster with the functions of an app, and store what they declare.",
+    help="Compare the cluster with the functions of an app, and store their declarations.",
     help_epilogue="""Examples:
 
 corgi app check shop.jobs:app
@@ -34,7 +34,7 @@ corgi app apply shop.jobs:app""",
 
 @app.command(help_epilogue="")
 def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show what is missing, what differs, and what removed functions, limits and schedules have left behind.
+    """Show the topics, limits and schedules that are missing, different, or no longer declared.
 
     It also says whether open flows need the old path of each patch.
 
@@ -64,7 +64,7 @@ def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption =
 def apply(path: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Create the topics of an app's functions, and store their limits and schedules. It deletes nothing.
 
-    Unlike a worker, it also replaces what an operator has set. Later deploys then change those values again.
+    Unlike a worker, it also replaces an operator's values. Later deploys then change those values again.
 
     Example: corgi app apply shop.jobs:app
 

@@ -1,4 +1,4 @@
-"""What workers of several releases of an app store, and what they leave alone."""
+"""The declarations that workers of several releases of an app store or keep."""
 
 import asyncio
 import logging

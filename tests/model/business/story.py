@@ -27,7 +27,7 @@ class Story(ABC):
         """Act as the client, until the story's jobs have ended."""
 
     def debts(self):
-        """Return what a retry of the dead letters must still put right."""
+        """Return the work that a retry of the dead letters must still complete."""
         return []
 
     def check(self):  # noqa: B027 - optional
@@ -48,7 +48,7 @@ class Story(ABC):
         await asyncio.sleep(self.chance.choice(choices_s) * self.chance.random())
 
     async def write(self, worker, job, name):
-        """Insert a row in a transaction. Its value tells it from the row of any other try."""
+        """Insert a row in a transaction. Its value distinguishes it from the row of any other try."""
         key = job.idempotency_key(name)
 
         def insert(connection) -> int:

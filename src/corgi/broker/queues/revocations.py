@@ -3,8 +3,8 @@
 Only a worker knows which of its messages have started, so a revocation is a handshake:
 
 1. The leader stops delivering the messages, and sends ``WorkEnded.revoked`` to their workers.
-2. A worker drops what it has not started, and attaches again with ``Work.withdrawn``.
-3. The leader takes back what that request does not list. The rest has started.
+2. A worker drops its unstarted messages, and attaches again with ``Work.withdrawn``.
+3. The leader takes back the messages that this request omits. The rest has started.
 
 Invariant: a message is reported as started or returned only on its worker's word. One that a silent worker
 holds is reported as unconfirmed, and may still start.

@@ -1,4 +1,4 @@
-"""The watched jobs of one partition, indexed by what the leader has to do for them."""
+"""The watched jobs of one partition, indexed by the leader's pending work."""
 
 from __future__ import annotations
 

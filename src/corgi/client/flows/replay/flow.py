@@ -1,7 +1,7 @@
-"""The flow of one attempt: what all its operations share, from their beginning to the end of the attempt.
+"""The flow of one attempt: the state that its operations share.
 
-An operation looks into the journal, and does only what that lacks. ``turns`` orders the operations, ``setbacks`` keeps
-their failures, and ``idleness`` decides what happens when all of them wait.
+An operation runs only if the journal lacks its outcome. ``turns`` orders the operations, ``setbacks`` keeps
+their failures, and ``idleness`` suspends the attempt when all of them wait.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Flow:
     """It belongs to the worker's event loop. ``task`` runs the function, unless a thread does.
 
     Attributes:
-        interruption: What the attempt raises, once the flow has interrupted its function.
+        interruption: The attempt's exception, once the flow has interrupted its function.
         hides_errors: Whether the function may take that interruption for a failure, so that its errors do not count.
         loaded_end: The position of the last operation that earlier attempts have stored.
         has_unstored_facts: Whether the function has seen something that the journal cannot have.
@@ -112,7 +112,7 @@ class Flow:
         self._idleness = Idleness(self, updates, runner, attempt)
         self.turns = Turns(self._loop, branches, self.journal, self._is_reached, self._idleness)
         self._setbacks = Setbacks()
-        self._listed: dict[str, Entry] | None = None  # what a retried dead letter repeats, once the journal is read
+        self._listed: dict[str, Entry] | None = None  # the failures to retry, once the journal is read
         self._latest: dict[str, Operation] = {}  # by name
         self._unreceived: dict[str, Operation] = {}
         self._running: dict[int, Branch] = {}  # by the ``id`` of each operation
@@ -203,7 +203,7 @@ class Flow:
             await self.turns.await_cancellation(operation.branch, cancellation)
 
     async def start(self, operation: Operation, due_ms: float = inf) -> None:
-        """Return when an operation may have an effect. What the function has gone past is stored by then."""
+        """Return when an operation may have an effect. The passed failures are stored by then."""
         await self.facts_stored()
         await self.turns.start(operation.branch, due_ms)
         if self.journal.new_paths:
@@ -388,7 +388,7 @@ class Flow:
             await asyncio.shield(self._passing)
 
     async def store_decisions(self) -> None:
-        """Store what the leader and the children must know before the flow waits."""
+        """Store the cancellations and the passed failures before the flow waits."""
         await self.facts_stored()
         self._note_cancellations()
         self._pass(self._setbacks.passed_by_waiting())
@@ -432,7 +432,7 @@ class Flow:
         return task
 
     def spawn_active(self, work: Coroutine[Any, Any, None]) -> None:
-        """Like ``spawn``, but the flow is not idle meanwhile."""
+        """Like ``spawn``, but the flow is not idle until the work ends."""
 
         def ended(_: object) -> None:
             self.turns.active -= 1
@@ -485,7 +485,7 @@ class Flow:
         await self.facts_stored()
 
     async def failed(self, error: Exception, *, is_last: Callable[[], bool]) -> bool:
-        """Let the running steps finish, and store what a retry repeats. Return whether the error is final."""
+        """Let the running steps finish, and list the failures to retry. Return whether the error is final."""
         self.turns.close()
         await self.drained(lambda _: True)
         is_final = self._setbacks.is_final(error)

@@ -1,7 +1,7 @@
-"""What becomes of an attempt whose operations all wait.
+"""Suspension of an attempt whose operations all wait.
 
-It is *suspended* on proof that none of its branches can continue by itself: it tells the leader what it waits for, and
-if that brings no news, its function is interrupted and its job postponed. Otherwise it *stays*: it lends out its slot,
+It is *suspended* on proof that none of its branches can continue unaided: it reports its waits to the leader.
+If that brings no news, its function is interrupted and its job postponed. Otherwise it *stays*: it lends out its slot,
 and asks the leader for news.
 """
 

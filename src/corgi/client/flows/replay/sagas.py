@@ -1,6 +1,6 @@
-"""A saga: the block whose actions are undone if its flow fails for good, or is cancelled.
+"""A saga: the block whose actions are undone if its flow fails permanently, or is cancelled.
 
-1. SAGA tells the leader to pass a cancellation on as a CANCEL, instead of ending the job.
+1. After SAGA, the leader passes a cancellation on as a CANCEL, instead of ending the job.
 2. An ACTION is stored before its step or its call has an effect.
 3. A CANCEL or an UNDOING *stops* the block at its position in the journal, in the first run and in every replay: the
    running steps finish, and all other operations inside the block raise ``CancelledError``.
@@ -96,7 +96,7 @@ class OpenSaga:
         is_stopped = self._is_stopped
         if (obstacle := self._obstacle(error)) is not None:
             flow.leave_to_newer_code()
-            flow.abandon(obstacle)  # the code around the block must not catch what a later attempt may overcome
+            flow.abandon(obstacle)  # the code around the block must not catch an error that a retry may resolve
             raise asyncio.CancelledError
         was_cancelled = await self._undo("" if error is None else error_text(leaves(error)[0]))
         if self._entry(EntryKind.CANCEL) is not None:
@@ -167,7 +167,7 @@ class OpenSaga:
             await flow.receive(operation, self._journal.position(await flow.begin(operation, lambda: entry)))
 
     async def _undo(self, text: str) -> bool:
-        """Return whether the function has cancelled this branch meanwhile, which does not end the undoing."""
+        """Return whether the function has cancelled this branch during the undoing, which still completes."""
         flow = self._flow
         if self._has_cancelled_task and isinstance(self._branch.task, asyncio.Task):
             self._branch.task.uncancel()

@@ -28,13 +28,13 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Worker:
-    """What the flows of one run share. ``hooks`` are those around each step."""
+    """The shared state of one run's flows. ``hooks`` are those around each step."""
 
     updates: JournalUpdates
     step_threads: Executor
     hooks: Hooks
     runner: LendingRunner = field(init=False)
-    on_flow: ClassVar[Callable[[Flow], None] | None] = None  # during a test, whose clock must know what flows wait for
+    on_flow: ClassVar[Callable[[Flow], None] | None] = None  # during a test, whose clock must know the flows' waits
 
 
 class Steps:

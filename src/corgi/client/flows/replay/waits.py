@@ -55,7 +55,7 @@ class Mailbox:
         self._is_awaited = False
 
     async def open(self, until_ms: Callable[[], int]) -> Entry:
-        """Tell the leader until when it may accept values."""
+        """Store the deadline until which the leader accepts values."""
         flow, name, number = self._flow, self._name, self._openings
         self._openings += 1
         with flow.operation(f"{name} opening {number}", EntryKind.MAILBOX) as operation:
@@ -170,7 +170,7 @@ class _Waiting:
 
 
 async def _reopen(flow: Flow, begun: Entry) -> None:
-    """Tell the leader again until when a wait accepts a value."""
+    """Send a wait's deadline to the leader again."""
     await flow.facts_stored()
     if begun.name in flow.journal.closed_waits:
         left_ms = -1 if begun.number < 0 else max(int(_due_ms(begun) - flow.updates.now_ms()), 0)

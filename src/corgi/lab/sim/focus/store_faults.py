@@ -1,4 +1,4 @@
-"""The focus on an object store that is not what it seems: empty, stale, hung, forbidden, or taken by a clone.
+"""The focus on an unreliable object store: empty, stale, hung, forbidden, or taken by a clone.
 
 Meanwhile nodes join, Paxos groups are added, replicas move, and the objects may move to another store.
 
@@ -48,7 +48,7 @@ OTHER_LOCATION = "/other"
 
 
 class StoreFaults(Objects):
-    """Readers must never hear of a loss, and the cluster must leave alone what it cannot prove to be its own."""
+    """No read may report a loss, and the cluster may change only the objects that it provably owns."""
 
     workloads: ClassVar[Mapping[str, object]] = {"shrink": False}
     fault_kinds = ("kill", "power", "pause", "isolate", "hand-over")
