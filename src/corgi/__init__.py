@@ -31,7 +31,7 @@ _NAMES = {
     "corgi.client.admin.lateness": ("Lateness",),
     "corgi.client.admin.mirrors": ("MirroredGroup", "MirroredTopic"),
     "corgi.client.admin.nodes": ("ClusterNode", "LeaderTransfer", "Move", "NodeLoad", "Placement", "Plan"),
-    "corgi.client.admin.queue_controls": ("QueueControls", "QueueStats"),
+    "corgi.client.admin.queue_controls": ("KeyLimits", "QueueControls", "QueueStats"),
     "corgi.client.admin.queues": ("QueueDescription", "QueueList", "QueueRate", "QueueRates"),
     "corgi.client.admin.schedules": ("Missed", "Schedule"),
     "corgi.client.admin.stop_check": ("StopCheck",),

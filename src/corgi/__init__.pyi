@@ -16,7 +16,7 @@ from corgi.client.admin.jobs import Cancellation, Job
 from corgi.client.admin.lateness import Lateness
 from corgi.client.admin.mirrors import MirroredGroup, MirroredTopic
 from corgi.client.admin.nodes import ClusterNode, LeaderTransfer, Move, NodeLoad, Placement, Plan
-from corgi.client.admin.queue_controls import QueueControls, QueueStats
+from corgi.client.admin.queue_controls import KeyLimits, QueueControls, QueueStats
 from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
 from corgi.client.admin.schedules import Missed, Schedule
 from corgi.client.admin.stop_check import StopCheck
@@ -116,6 +116,7 @@ __all__ = [
     "JobStatus",
     "JobStep",
     "JobTopic",
+    "KeyLimits",
     "Lateness",
     "LeaderTransfer",
     "Leased",

@@ -25,10 +25,12 @@ async def test_first_deploy_after_a_promotion_replaces_only_what_the_app_has_set
     async with two_clusters(native=True) as world:
         await deploy(world.source, concurrency=8, rate="10/s", schedule="0 3 1 1 *")
         await world.source.queues.configure(TOPIC, group="workers", rate="1/s")
+        await world.source.queues.configure(TOPIC, group="workers", key="premium", key_concurrency=4)
         async with world.mirror("shop.*"):
             await same(world, TOPIC)
         await world.promote()
         await deploy(world.target, concurrency=3, rate="20/s", schedule="0 4 1 1 *")
         controls = await world.target.queues.controls(TOPIC, group="workers")
+        assert controls.key_limits == (corgi.KeyLimits(b"premium", 4, None),)
         [schedule] = await world.target.schedules.list(TOPIC)
         assert (controls.concurrency, controls.rate, schedule.cron) == (3, "1/s", "0 4 1 1 *")

@@ -619,6 +619,9 @@ cases(
     *[f"POST {JOBS}/queues/{verb}?group=g&key=paused" for verb in ("pause", "resume")],
     f'PATCH {JOBS}/queues/controls?group=g {{"key_concurrency":1}}',
     f"POST /queues/limits/change?{DEAD}&limit=key_concurrency&value=1",
+    "corgi queue configure jobs premium --group g --key-concurrency 1",
+    f'PATCH {JOBS}/queues/controls?group=g&key=premium {{"key_concurrency":1}}',
+    f"POST /queues/limits/key?{DEAD}&key=premium&limit=key_concurrency&value=1",
 )
 cases(
     "write calls",

@@ -131,6 +131,7 @@ DEBOUNCED_JOBS = Level(11)  # a named timer can be replaced by one with the same
 SCHEDULED_TOKENS = Level(11)  # the run of a schedule has a job's token, if its topic has results
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
 JOB_NAMES = Level(11)  # the steps of a topic include the names of its jobs
+KEY_LIMITS = Level(11)  # a key can have limits of its own
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -6,18 +6,44 @@ They are stored with the group's settled set in every partition, and are the sam
 from __future__ import annotations
 
 import re
+from bisect import bisect_left, insort
+from operator import attrgetter
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 
-LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
+KEY_LIMITS = ("key_concurrency", "key_rate")
+LIMITS = (*KEY_LIMITS, "concurrency", "rate")
 CONCURRENCY_MAX = 1_000_000
 PAUSED_KEYS_MAX = 10_000  # of one consumer group in one partition
-PAUSED_KEY_BYTES_MAX = 1_024
+KEY_LIMITS_MAX = 1_000  # keys with limits of their own, likewise
+KEY_BYTES_MAX = 1_024  # of a key that is paused, or has limits of its own
 _RATE = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)/(\d{1,6})?(s|m|h|d)", re.ASCII)
 _UNIT_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_KEY = attrgetter("key")
 _INTERVAL_MS_MIN, _INTERVAL_MS_MAX = 0.001, 30 * 86_400_000
+
+
+class OwnLimits(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The limits that one key has instead of its consumer group's. With 0 or "", the group's applies."""
+
+    key: bytes
+    key_concurrency: int = 0
+    key_rate: str = ""
+
+
+class OwnLimitsChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A change of ``OwnLimits``. None keeps a value."""
+
+    key: bytes
+    key_concurrency: int | None = None
+    key_rate: str | None = None
+
+    @property
+    def limits(self) -> dict[str, int | str]:
+        """The limits that it sets, by name."""
+        return {name: value for name in KEY_LIMITS if (value := getattr(self, name)) is not None}
 
 
 class Controls(msgspec.Struct, frozen=True, array_like=True):
@@ -26,6 +52,7 @@ class Controls(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         partitions: The number of partitions that share ``concurrency`` and ``rate``.
         paused_keys: In the order in which they were paused.
+        key_limits: The keys with limits of their own, sorted (level 11). No declaration changes them.
     """
 
     paused: bool = False
@@ -35,6 +62,16 @@ class Controls(msgspec.Struct, frozen=True, array_like=True):
     rate: str = ""
     partitions: int = 1
     paused_keys: tuple[bytes, ...] = ()
+    key_limits: tuple[OwnLimits, ...] = ()
+
+    def of_key(self, key: bytes) -> tuple[int, str]:
+        """Return the concurrency and the rate that apply to a key."""
+        own = _own_limits(self, key)
+        return own.key_concurrency or self.key_concurrency, own.key_rate or self.key_rate
+
+    def stored_fields(self) -> tuple[object, ...]:
+        """Return the fields for snapshots and fingerprints, without that of level 11 unless it is used."""
+        return msgspec.structs.astuple(self)[: None if self.key_limits else -1]
 
 
 NO_CONTROLS = Controls()
@@ -72,8 +109,8 @@ def interval_ms(rate: str, name: str = "rate") -> float:
 
 def check_change(change: ControlChange) -> None:
     """Raise CorgiError "invalid-argument" for a value that is out of range."""
-    if change.key is not None and len(change.key) > PAUSED_KEY_BYTES_MAX:
-        text = f"a key of {len(change.key)} bytes cannot be paused; the limit is {PAUSED_KEY_BYTES_MAX}"
+    if change.key is not None and len(change.key) > KEY_BYTES_MAX:
+        text = f"a key of {len(change.key)} bytes cannot be paused; the limit is {KEY_BYTES_MAX}"
         raise CorgiError("invalid-argument", text)
     numbers = ("key_concurrency", change.key_concurrency, 1), ("concurrency", change.concurrency, 0)
     for name, number, minimum in (*numbers, ("partitions", change.partitions, 1)):
@@ -87,6 +124,14 @@ def check_change(change: ControlChange) -> None:
         raise CorgiError("invalid-argument", text, hint="raise the limit, or use a topic with one partition")
 
 
+def check_own_limits(change: OwnLimits | OwnLimitsChange) -> None:
+    """Raise CorgiError "invalid-argument" for a value that is out of range."""
+    if len(change.key) > KEY_BYTES_MAX:
+        text = f"a key of {len(change.key)} bytes cannot have its own limits; the limit is {KEY_BYTES_MAX}"
+        raise CorgiError("invalid-argument", text)
+    check_change(ControlChange(key_concurrency=change.key_concurrency or None, key_rate=change.key_rate))
+
+
 def check_controls(controls: Controls) -> None:
     """Raise CorgiError "invalid-argument" unless changes could have led to these controls."""
     limits = ControlChange(None, None, controls.key_concurrency, controls.key_rate, controls.concurrency, controls.rate)
@@ -94,6 +139,13 @@ def check_controls(controls: Controls) -> None:
     check_change(ControlChange(partitions=controls.partitions, key=max(controls.paused_keys, key=len, default=None)))
     if len(controls.paused_keys) > PAUSED_KEYS_MAX:
         raise CorgiError("invalid-argument", f"at most {PAUSED_KEYS_MAX} keys can be paused")
+    keys = [own.key for own in controls.key_limits]
+    if len(keys) > KEY_LIMITS_MAX or keys != sorted(set(keys)):
+        raise CorgiError(
+            "invalid-argument", f"at most {KEY_LIMITS_MAX} distinct, sorted keys can have their own limits"
+        )
+    for own in controls.key_limits:
+        check_own_limits(own)
 
 
 def changed_controls(controls: Controls, change: ControlChange) -> Controls:
@@ -111,3 +163,21 @@ def changed_controls(controls: Controls, change: ControlChange) -> Controls:
             raise CorgiError("invalid-argument", text, hint="resume other keys, or pause the whole group")
         keys.append(change.key)
     return msgspec.structs.replace(after, paused_keys=tuple(keys))
+
+
+def with_own_limits(controls: Controls, change: OwnLimitsChange) -> Controls:
+    """Return the controls after a change of one key's limits. Raises CorgiError "invalid-argument"."""
+    check_own_limits(change)
+    after = msgspec.structs.replace(_own_limits(controls, change.key), **change.limits)
+    limits = [own for own in controls.key_limits if own.key != change.key]
+    if after != OwnLimits(change.key):
+        if len(limits) >= KEY_LIMITS_MAX:
+            text = f"at most {KEY_LIMITS_MAX} keys of one partition can have their own limits in a consumer group"
+            raise CorgiError("invalid-argument", text, hint="remove the limits of other keys")
+        insort(limits, after, key=_KEY)
+    return msgspec.structs.replace(controls, key_limits=tuple(limits))
+
+
+def _own_limits(controls: Controls, key: bytes) -> OwnLimits:
+    at = bisect_left(controls.key_limits, key, key=_KEY)
+    return next((own for own in controls.key_limits[at : at + 1] if own.key == key), OwnLimits(key))

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 COUNTS = ("ready", "running", "failing", "postponed", "delayed", "dead")
-LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
+KEY_LIMITS = ("key_concurrency", "key_rate")
+LIMITS = (*KEY_LIMITS, "concurrency", "rate")
 TopicArgument = Annotated[str, Parameter(help="The topic.")]
 QueueTopicArgument = Annotated[str, Parameter(help="A topic that was created with --queues.")]
 ConsumerGroupOption = Annotated[GroupOption, Parameter(help="The consumer group.")]
@@ -106,6 +107,7 @@ def resume(
 
 def configure(
     topic: TopicArgument,
+    key: str | None = None,
     /,
     *,
     group: ConsumerGroupOption,
@@ -121,10 +123,12 @@ def configure(
     Example: corgi queue configure jobs --group workers --key-rate 10/s
 
     JSON: {"key_concurrency", "key_rate", "concurrency", "rate", "paused",
-    "paused_keys"}
+    "paused_keys", "key_limits": [{"key", "key_concurrency", "key_rate"}]}
 
     Parameters
     ----------
+    key
+        Give only this key its own --key-concurrency or --key-rate. With none, the group's limit applies again.
     key_concurrency
         How many messages of one key may run at once. More than 1 gives up their order.
     key_rate
@@ -139,16 +143,22 @@ def configure(
 
     async def work() -> QueueControls:
         async with connected_for_group(cluster, group) as mq:
-            return await mq.queues.configure(topic, group=group, **limits)
+            return await mq.queues.configure(topic, group=group, key=key, **limits)
 
     found = run(work())
     values = {name: getattr(found, name) for name in LIMITS}
-    keys = [key.decode(errors="replace") for key in found.paused_keys]
+    keys = [paused.decode(errors="replace") for paused in found.paused_keys]
+    owns = [
+        (own.key.decode(errors="replace"), {name: getattr(own, name) for name in KEY_LIMITS})
+        for own in found.key_limits
+    ]
     if output == "json":
-        print_json(values | {"paused": found.paused, "paused_keys": keys})
+        key_limits = [{"key": name} | own for name, own in owns]
+        print_json(values | {"paused": found.paused, "paused_keys": keys, "key_limits": key_limits})
     else:
         rows = [(name, value or "none") for name, value in values.items()]
-        rows += [("paused", "yes" if found.paused else "no"), *[("paused key", printable(key)) for key in keys]]
+        rows += [("paused", "yes" if found.paused else "no"), *[("paused key", printable(one)) for one in keys]]
+        rows += [(f"{limit} of {printable(name)}", own[limit]) for name, own in owns for limit in own if own[limit]]
         print_table(("control", "value"), rows)
     return Exit.OK
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 from corgi.base.declarations import Declaration, Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.queue_controls import ControlChange, Controls, check_change
+from corgi.base.queue_controls import ControlChange, Controls, OwnLimitsChange, check_change, check_own_limits
 from corgi.base.retry_tracebacks import RetryTracebacks
 from corgi.base.settlements import Cause, Mode
 from corgi.wire.declaration_messages import check_declaration
@@ -409,9 +409,10 @@ class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CountQueues(WireRequest, frozen=True, array_like=True, gc=False):
-    """Asks for a consumer group's counts and controls in a partition. ``paused_keys``: include the paused keys.
+    """Asks for a consumer group's counts and controls in a partition.
 
-    ``list_from``: unless it is -1, also list the unsettled offsets from there on.
+    ``paused_keys``: include the keys that are paused or have limits of their own. ``list_from``: unless it is -1, also
+    list the unsettled offsets from there on.
     """
 
     TYPE: ClassVar[int] = 57
@@ -508,6 +509,28 @@ class ControlQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
+class LimitKey(WireRequest, frozen=True, array_like=True, gc=False):
+    """Changes the limits that one key has instead of its consumer group's, in the key's partition."""
+
+    TYPE: ClassVar[int] = 295
+    topic: TopicId
+    partition: int
+    group: str
+    change: OwnLimitsChange
+    by: str = ""
+
+    def check(self) -> None:
+        _check_consumers(self)
+        check_own_limits(self.change)
+        check_range("the length of a client's name", len(self.by), 0, NAME_CHARS_MAX)
+
+
+class LimitKeyReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 423
+    error: int
+    message: str = ""
+
+
 class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     """Pushes batches in the payload to a worker. All their records are leased to it.
 
@@ -563,6 +586,6 @@ def _check_numbers(message: StopWork | StillWorking) -> None:
     check_range("numbers", len(message.numbers), 0, NUMBERS_MAX)
 
 
-def _check_consumers(message: CountQueues | PurgeQueues | ControlQueues) -> None:
+def _check_consumers(message: CountQueues | PurgeQueues | ControlQueues | LimitKey) -> None:
     check_partition(message.topic, message.partition)
     _check_group(message.group)

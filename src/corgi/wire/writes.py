@@ -42,7 +42,7 @@ from corgi.wire.node_messages import (
     SetReplicas,
 )
 from corgi.wire.outcome_messages import CancelSubmittedJob, ContinueJob, RecordJobs
-from corgi.wire.queue_messages import ControlQueues, PurgeQueues, PurgeQueuesReply, SettleMessages
+from corgi.wire.queue_messages import ControlQueues, LimitKey, PurgeQueues, PurgeQueuesReply, SettleMessages
 from corgi.wire.schedule_messages import ChangeSchedule
 from corgi.wire.spool_messages import Spool
 from corgi.wire.steering_messages import (
@@ -64,7 +64,7 @@ WRITES: frozenset[type] = frozenset({
     Atomic, Transact, EndTransaction, Prepare, Settle,
     CancelTimer, FireTimers, ChangeSchedule,
     Commit, ResetGroup, DeleteGroup, SetFilter,
-    SettleMessages, PurgeQueues, ControlQueues, Declare,
+    SettleMessages, PurgeQueues, ControlQueues, LimitKey, Declare,
     CancelJob, CancelTasks, CancelSubmittedJob, CancelBatchJobs, ContinueJob, RecordJobs, ExpediteJobs,
     UpdateFlows, SubmitChildren, SendValue, ClaimName,
     CreateTopic, AlterTopic, DeleteTopic, DeleteRecords,

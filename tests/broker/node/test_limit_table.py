@@ -98,6 +98,10 @@ async def add_worker_process(mq, _):
     await keep_running(other.run(ignore, "jobs", group="workers"))
 
 
+def limit_key(mq, key, rate):
+    return mq.queues.configure("jobs", group="workers", key=key, key_rate=rate)
+
+
 async def pause_key(mq, number):
     if not number:
         await mq.groups.create("workers", "jobs")
@@ -204,6 +208,11 @@ CASES = {
         ten("base.queue_controls.PAUSED_KEYS_MAX"),
         pause_key,
         lambda mq: asyncio.gather(*[mq.queues.resume("jobs", group="workers", key=key) for key in "012"]),
+    ),
+    "key-limits": Case(
+        ten("base.queue_controls.KEY_LIMITS_MAX"),
+        lambda mq, number: limit_key(mq, str(number), "1/s"),
+        lambda mq: asyncio.gather(*[limit_key(mq, key, None) for key in "012"]),
     ),
     "resolved-ranges": Case(
         {"base.letter_topics.BOOKKEEPER_SLICES_MAX": 1, "core.state.cursors.RANGES_MAX": TEN},

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 
 from corgi.base.ids import Offset, TopicId
-from corgi.base.queue_controls import ControlChange, changed_controls
+from corgi.base.queue_controls import ControlChange, OwnLimitsChange, changed_controls, with_own_limits
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.names import KEYLESS, with_priority
@@ -76,8 +76,8 @@ class Model:
             key, tried = self.messages[offset][0], settled.tries.get(offset)
             assert not any((offset in before, settled.has(offset), key in controls.paused_keys))
             assert tried is None or tried.not_before_ms <= self.now_ms
-            if key is not None and controls.key_concurrency > 1:
-                assert running[key] <= controls.key_concurrency
+            if key is not None and (concurrency := controls.of_key(key)[0]) > 1:
+                assert running[key] <= concurrency
             elif key is not None:
                 assert key not in [self.messages[one][0] for one in before]
                 earlier = [one for one in settled.open_in(0, offset) if self.messages[one] == self.messages[offset]]
@@ -107,6 +107,11 @@ class Model:
             ControlChange(concurrency=choice((0, 4))),
             ControlChange(paused=choice((False, True)), key=b"a"),
         )))  # fmt: skip
+
+    def limit_key(self) -> None:
+        choice, settled = self.chance.choice, self.dispatch.settled
+        change = OwnLimitsChange(choice((b"a", b"b")), choice((0, 1, 2, 4)), choice((None, "", "20/s")))
+        self.dispatch.settled = settled._replace(controls=with_own_limits(settled.controls, change))
 
     def wait(self) -> None:
         self.now_ms += 100

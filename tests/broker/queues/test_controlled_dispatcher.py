@@ -19,7 +19,8 @@ def test_limits_hold_and_every_message_is_delivered(seed: int, monkeypatch: pyte
     model = Model(random.Random(seed))
     model.change(ControlChange(key_rate=model.chance.choice(("", "10/s"))))
     usual = [model.publish, model.take, model.acknowledge, model.retry, model.wait]
-    for step in model.chance.choices([*usual * 8, model.give_back, model.rescan, model.control, model.control], k=400):
+    rare = [model.give_back, model.rescan, model.control, model.control, *[model.limit_key] * (seed % 3)]
+    for step in model.chance.choices(usual * 8 + rare, k=400):
         step()
     model.change(ControlChange(paused=False, key=b"a"))
     for _ in range(300):

@@ -7,11 +7,15 @@ from queue_cluster import TOPIC, QueueCluster
 from corgi.base import levels
 from corgi.base.declarations import Declaration
 from corgi.base.errors import BY_NUMBER
-from corgi.base.queue_controls import ControlChange
+from corgi.base.queue_controls import ControlChange, OwnLimitsChange
 from corgi.wire.declaration_messages import Declare
 from corgi.wire.messages import DeleteTopic
+from corgi.wire.queue_messages import LimitKey
 
-FOR_THE_LEADER = [Declare(TOPIC, 0, "app", Declaration(bytes(16), ControlChange(), None))]
+FOR_THE_LEADER = [
+    Declare(TOPIC, 0, "app", Declaration(bytes(16), ControlChange(), None)),
+    LimitKey(TOPIC, 0, "app", OwnLimitsChange(b"key", 2)),
+]
 
 
 def code_of(reply: Any) -> str:

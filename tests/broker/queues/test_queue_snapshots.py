@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
-from corgi.base.queue_controls import ControlChange, Controls
+from corgi.base.queue_controls import ControlChange, Controls, OwnLimits, OwnLimitsChange
 from corgi.broker.key_index import memtable
 from corgi.core.state.fingerprint import fingerprint
-from corgi.wire.queue_messages import ControlQueues
+from corgi.wire.queue_messages import ControlQueues, LimitKey
 from memory_snapshots import node_with_snapshots
 
 pytestmark = pytest.mark.long
@@ -64,6 +64,7 @@ def test_controls_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = tuple([b"%d" % number for number in range(10)])
     for key in keys:
         world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True, key=key, rate="5/s")))
+        world.ask(LimitKey(TOPIC, 0, "app", OwnLimitsChange(key, 2)))
     world.run(3.5, step=0.025)
     for member in (first, third):
         world.nodes[member].storage.snapshots.demand(GROUP)
@@ -73,4 +74,5 @@ def test_controls_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     world.run(3.0, step=0.025)
     assert world.logged("snapshot-wanted")
     restored = world.nodes[behind].groups[GROUP].machine.settled.by_partition[TOPIC, 0]["app"]
-    assert restored.controls == Controls(rate="5/s", paused_keys=keys)
+    limits = tuple([OwnLimits(key, 2) for key in keys])
+    assert restored.controls == Controls(rate="5/s", paused_keys=keys, key_limits=limits)

@@ -10,6 +10,7 @@ from model.states import Refusal, either
 from model.steps import SHORT_S, Step, pick
 
 LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4, HOURLY), "rate": (5,)}
+OWN_LIMITS = {"key_concurrency": (1, 2, 3), "key_rate": (4, HOURLY)}
 HEARD_S = 0.2  # until the workers have heard of a reset
 RETENTION_S = 4.0
 CLEANUP_S = 6.0  # for a round of cleanup
@@ -94,7 +95,7 @@ class Configure(GroupStep):
     def apply(self, state):
         group = state.groups[self.group]
         state.create_group(self.group)
-        if not group.key_rate:
+        if not group.has_key_rates:
             group.spent.clear()
         setattr(group, self.limit, self.value or getattr(Group(), self.limit))
         group.has_given_up_order |= group.key_concurrency > 1
@@ -104,6 +105,40 @@ class Configure(GroupStep):
     async def perform(self, run, state):
         value = rate_text(self.value) if self.limit.endswith("rate") else self.value
         await run.mq.queues.configure(TOPIC, group=self.group, **{self.limit: value})
+
+
+class ConfigureKey(GroupStep):
+    """Give one key a limit of its own, or with None the general one again."""
+
+    calls = ("Queues.configure",)
+    weights = (0, 0, 2, 4)
+
+    key: str
+    limit: str
+    value: float | None
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        group, key, limit = pick(chance, state.groups), chance.choice(KEYS), chance.choice(list(OWN_LIMITS))
+        present = state.groups[group].own_limits.get((key, limit))
+        values = [value for value in (*OWN_LIMITS[limit], None) if value != present]
+        return cls(key, limit, chance.choice(values), group=group)
+
+    def apply(self, state):
+        group = state.groups[self.group]
+        state.create_group(self.group, in_all_partitions=False)
+        if not group.has_key_rates:
+            group.spent.clear()
+        group.own_limits.pop((self.key, self.limit), None)
+        if self.value:
+            group.own_limits[self.key, self.limit] = self.value
+        group.has_given_up_order |= group.limit_of(self.key, "key_concurrency") > 1
+        group.rates_since = state.step_began
+        group.deliveries.clear()
+
+    async def perform(self, run, state):
+        value = rate_text(self.value) if self.limit.endswith("rate") else self.value
+        await run.mq.queues.configure(TOPIC, group=self.group, key=self.key, **{self.limit: value})
 
 
 class SetFilter(GroupStep):
@@ -420,8 +455,8 @@ class InvalidCall(Step):
 
 
 STEPS = (
-    CreateGroup, Pause, Resume, Configure, SetFilter, Reset, DeleteGroup, Alter, Trim, Retain, RecreateTopic, RunTasks,
-    InvalidCall,
+    CreateGroup, Pause, Resume, Configure, ConfigureKey, SetFilter, Reset, DeleteGroup, Alter, Trim, Retain,
+    RecreateTopic, RunTasks, InvalidCall,
 )  # fmt: skip
 
 

@@ -299,7 +299,7 @@ class Poll(Step):
         """Return True if the poll must get a job."""
         group = state.groups[self.group]
         state.create_group(self.group, in_all_partitions=False)
-        if state.consumers(self.group) or group.rate or group.key_rate:
+        if state.consumers(self.group) or group.rate or group.has_key_rates:
             return ANY_RESULT
         waiting = [job for job, view in state.waiting(self.group) if not view.may_end]
         return any(state.is_owed(job, self.group) for job in waiting) or ANY_RESULT

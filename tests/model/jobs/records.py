@@ -144,6 +144,15 @@ class Group(msgspec.Struct):
     has_served_lower_priority: bool = False  # in its previous poll
     rates_since: float = 0.0
     deliveries: list[Delivery] = []  # since then
+    own_limits: dict[tuple[str, str], float] = {}  # by key and limit
+
+    @property
+    def has_key_rates(self):
+        return bool(self.key_rate) or any(limit == "key_rate" for _, limit in self.own_limits)
+
+    def limit_of(self, key, limit):
+        """Return a key's own limit, or else the general one."""
+        return self.own_limits.get((key, limit), getattr(self, limit))
 
 
 class Batch(msgspec.Struct):

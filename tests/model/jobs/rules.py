@@ -362,9 +362,10 @@ class JobModel(State, kw_only=True):
             return "its consumer group is at its limit"
         if job.key is None:
             return ""
-        if sum(other.key == job.key for other in running) >= group.key_concurrency:
+        key_concurrency = group.limit_of(job.key, "key_concurrency")
+        if sum(other.key == job.key for other in running) >= key_concurrency:
             return "its key is at its limit"
-        if group.key_concurrency == 1 and any(not (one.may_end or one.reopened) for one in self._earlier(job, name)):
+        if key_concurrency == 1 and any(not (one.may_end or one.reopened) for one in self._earlier(job, name)):
             return "an earlier job of its key is not settled"
         return ""
 
@@ -375,8 +376,8 @@ class JobModel(State, kw_only=True):
         running = [one for _, one in self.running(name)]
         if self.obstacle(job, name) or self.has_open_transaction:
             return False
-        if group.key_rate == HOURLY and job.key and group.spent & {ALL, job.key}:  # only a start uses a key's rate
-            return False
+        if job.key and group.limit_of(job.key, "key_rate") == HOURLY and group.spent & {ALL, job.key}:
+            return False  # only a start uses a key's rate
         is_limit_exact = self.partitions == 1 and not self.consumers(name)  # prefetched jobs count too
         if group.concurrency and running and not is_limit_exact:
             return False
@@ -384,7 +385,7 @@ class JobModel(State, kw_only=True):
             return False  # it waits for the jobs that its worker has taken, and the others wait for it
         if any(one.suspect for one in running) and any(one.may_run_alone for _, one in self.views(name)):
             return False  # suspects may run one at a time, and the others may wait in slots
-        if job.key is None or group.key_concurrency > 1:
+        if job.key is None or group.limit_of(job.key, "key_concurrency") > 1:
             return True
         queue = [one for other, one in self.unsettled(name) if other.key == job.key]
         if view.reopened and any(one.not_before > self.now for one in queue):  # the queue waits for a later job
@@ -439,7 +440,7 @@ class JobModel(State, kw_only=True):
 
     def _check_rates(self, group, delivery):
         """Check that the deliveries since any moment fit into the time since then."""
-        if not (group.rate or group.key_rate) or delivery.not_before <= group.rates_since:
+        if not (group.rate or group.has_key_rates) or delivery.not_before <= group.rates_since:
             return
         group.deliveries.append(delivery)
         recent = [one for one in group.deliveries if one.not_before >= delivery.not_before]
@@ -447,12 +448,13 @@ class JobModel(State, kw_only=True):
         if group.rate and self.partitions == 1 and len(recent) > 1 + elapsed_s * group.rate:
             raise Mismatch("a consumer group exceeds its rate", len(recent), elapsed_s)
         of_key = [one for one in recent if one.key and one.key == delivery.key]
-        if group.key_rate and len(of_key) > 1 + elapsed_s * group.key_rate:
+        key_rate = group.limit_of(delivery.key, "key_rate")
+        if key_rate and len(of_key) > 1 + elapsed_s * key_rate:
             raise Mismatch("a key exceeds its rate", len(of_key), elapsed_s)
 
     def _check_turns(self, job, group, holder):
         """Check that a job which keeps postponing itself lets the others of its priority start."""
-        if list(self.consumers(group)) != [holder] or self.workers[holder].key or self.groups[group].key_rate:
+        if list(self.consumers(group)) != [holder] or self.workers[holder].key or self.groups[group].has_key_rates:
             return
         for other, view in self.waiting(group):
             if other.key and self.now < self.groups[group].rejected_at.get(other.key, -inf) + DEAD_LETTER_S:

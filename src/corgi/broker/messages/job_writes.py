@@ -68,6 +68,8 @@ class JobWrites(Service):
         for name in filter(None, {job_state.group_of(item) for entry in entries for item in entry.items}):
             if not permits(client, "WriteJobState", Operation.READ, Kind.GROUP, name):
                 raise CorgiError("permission-denied", f"Read on the consumer group {name!r} is required")
+        if any(_has_key_limits(item) for entry in entries for item in entry.items):  # Until level 11: a refusal.
+            self._host.require_level(self._host.groups[group].level, levels.KEY_LIMITS, "limits of single keys")
         batches = [self._timer_batch(self._host.groups[group], entry) for entry in entries]
         if any(batches):
             self._router.to_publish(*message.partitions[0])
@@ -126,6 +128,10 @@ class JobWrites(Service):
         owner = same_name or self._owners.owner_for(client, topic) or Owner("", 0)
         subject = item.subject if same_name else owner.subject
         return replace(item, owner=owner.user, owner_version=owner.version, subject=subject)
+
+
+def _has_key_limits(item: Item) -> bool:
+    return isinstance(item, GroupControls) and item.controls is not None and bool(item.controls.key_limits)
 
 
 def _earlier_keys(group: PaxosGroup, key: bytes) -> list[bytes]:

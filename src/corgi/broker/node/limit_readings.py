@@ -66,12 +66,15 @@ class LedGroup:
 
     @cached_property
     def busy_sets(self) -> dict[SettledKey, Settled]:
-        """The settled sets that have retries, clients or paused keys."""
+        """The settled sets that have retries, clients, or keys with pauses or limits."""
         return {
             SettledKey(name, *place): settled
             for place, sets in self.state.settled.by_partition.items()
             for name, settled in sets.items()
-            if settled.workers or settled.tries is not NO_RETRIES or settled.controls.paused_keys
+            if settled.workers
+            or settled.tries is not NO_RETRIES
+            or settled.controls.paused_keys
+            or settled.controls.key_limits
         }
 
     @cached_property
@@ -175,6 +178,11 @@ def retries(led: LedGroup) -> Reading:
 
 def paused_keys(led: LedGroup) -> Reading:
     uses = [(len(settled.controls.paused_keys), key) for key, settled in led.busy_sets.items()]
+    return _fullest(uses, led.set_name)
+
+
+def key_limits(led: LedGroup) -> Reading:
+    uses = [(len(settled.controls.key_limits), key) for key, settled in led.busy_sets.items()]
     return _fullest(uses, led.set_name)
 
 

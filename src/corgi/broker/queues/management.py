@@ -11,12 +11,13 @@ from itertools import islice
 
 import msgspec
 
+from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import NO_CONTROLS, Controls, check_change
+from corgi.base.queue_controls import NO_CONTROLS, Controls, check_change, with_own_limits
 from corgi.base.settlements import Cause
-from corgi.broker.access.declarations import handles
+from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Hold, Order, purging
@@ -63,7 +64,7 @@ class Management(Service):
             delayed = count_delayed(self._host.groups[part.group], log.topic)
             controls = settled.controls
             if not message.paused_keys:
-                controls = msgspec.structs.replace(controls, paused_keys=())
+                controls = msgspec.structs.replace(controls, paused_keys=(), key_limits=())
             ranges = settled.open_ranges(max(message.list_from, log.start), log.end if message.list_from >= 0 else 0)
             machine, key = self._host.groups[part.group].machine, SettledKey(message.group, log.topic, log.partition)
             listed = tuple(islice(ranges, LISTED_RANGES_MAX))
@@ -107,6 +108,24 @@ class Management(Service):
                 await self._revocations.revoke(consumers, None)
             return q.ControlQueuesReply(OK)
 
+    # Until level 11: the feature is declared.
+    @handles(
+        q.LimitKey,
+        permission=consumes,
+        feature=Feature(levels.KEY_LIMITS, "limits of single keys"),
+        audit=rules.audit_key_limit,
+    )
+    async def limit_key(self, client: ClientSession, message: q.LimitKey) -> q.LimitKeyReply:
+        """Like ``control``, for the limits of one key."""
+        async with self._led.leading(message.topic, message.partition) as part:
+            index_of(part)
+            before = self._led.settled(part, message.group).controls
+            with_own_limits(before, message.change)  # a refusal by the log would have no text
+            await self._led.write(part, message.group, Settlement(by=message.by, own_limits=message.change))
+            if self._led.settled(part, message.group).workers:
+                await self._apply_limits(self._led.consumers_of(part, message.group), before)
+            return q.LimitKeyReply(OK)
+
     async def _apply_declared_limits(self, consumers: GroupConsumers, before: Controls) -> None:
         if consumers.workers:
             async with Leading(self._host, consumers.part):
@@ -119,8 +138,7 @@ class Management(Service):
         """
         consumers.reconfigured = True
         after = consumers.dispatch.settled.controls
-        has_new_rate = (after.rate, after.key_rate) != (before.rate, before.key_rate)
-        with purging(consumers) if has_new_rate else nullcontext():
+        with purging(consumers) if _rates_in(after) != _rates_in(before) else nullcontext():
             await self._revocations.revoke(consumers, None)
 
     # -- purging ------------------------------------------------------------------------------------------------------
@@ -176,3 +194,7 @@ def end_of(host: ServiceHost, part: Partition, *, timers: bool) -> Offset:
     if timers:
         return host.groups[part.group].machine.partitions[DELAY, int(part.group)].end
     return part.log.end
+
+
+def _rates_in(controls: Controls) -> tuple[str, str, dict[bytes, str]]:
+    return controls.rate, controls.key_rate, {own.key: own.key_rate for own in controls.key_limits if own.key_rate}

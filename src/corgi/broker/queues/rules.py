@@ -66,6 +66,12 @@ def audit_control(request: q.ControlQueues, name_of: NameOf) -> Entry:
     return action, request.group, where
 
 
+def audit_key_limit(request: q.LimitKey, name_of: NameOf) -> Entry:
+    key, limits = request.change.key.decode(errors="replace"), request.change.limits
+    where = detail(topic=name_of(request.topic), partition=request.partition, key=key, **limits)
+    return "limit-queues", request.group, where
+
+
 def audit_cancel(request: s.CancelJob, name_of: NameOf) -> Entry:
     where = detail(topic=name_of(request.topic), partition=request.partition, offset=request.offset)
     return "cancel-job", request.group, where

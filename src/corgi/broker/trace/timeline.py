@@ -242,8 +242,8 @@ class Timeline:
         key = self.record.key
         limits = {"concurrency": controls.concurrency, "rate": controls.rate}
         if key is not None:
-            limits["key_concurrency"] = controls.key_concurrency if controls.key_concurrency > 1 else 0
-            limits["key_rate"] = controls.key_rate
+            concurrency, rate = controls.of_key(key)
+            limits |= {"key_concurrency": concurrency if concurrency > 1 else 0, "key_rate": rate}
         if controls.paused or key in controls.paused_keys:
             text = f"its {'consumer group' if controls.paused else 'key'} is paused"
             self._current.append(EventInfo(now_ms, "paused", name, text=text))

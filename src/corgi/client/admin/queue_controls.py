@@ -12,7 +12,16 @@ from corgi.base import part_names
 from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import CONCURRENCY_MAX, NO_CONTROLS, ControlChange, check_change, interval_ms
+from corgi.base.queue_controls import (
+    CONCURRENCY_MAX,
+    KEY_LIMITS,
+    NO_CONTROLS,
+    ControlChange,
+    OwnLimitsChange,
+    check_change,
+    check_own_limits,
+    interval_ms,
+)
 from corgi.client.admin.redriven_letters import redrive_route
 from corgi.client.arguments import between
 from corgi.client.core.routing import TopicRoute
@@ -23,7 +32,7 @@ from corgi.client.transport.write_calls import gather_writes
 from corgi.wire import queue_messages as q
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 
-R = TypeVar("R", q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply)
+R = TypeVar("R", q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply, q.LimitKeyReply)
 
 
 class QueueStats(msgspec.Struct, frozen=True):
@@ -70,12 +79,21 @@ class QueueLimits(TypedDict, total=False):
     rate: str | None
 
 
+class KeyLimits(msgspec.Struct, frozen=True):
+    """The limits that one key has instead of those in `QueueLimits`. With None, the consumer group's applies."""
+
+    key: bytes
+    key_concurrency: int | None
+    key_rate: str | None
+
+
 class QueueControls(msgspec.Struct, frozen=True):
     """The pauses and limits of a consumer group. See `QueueLimits`; None means no limit.
 
     Attributes:
         paused: Whether the whole group is paused.
         paused_keys: The keys that are paused on their own, sorted.
+        key_limits: The keys that have limits of their own, sorted.
     """
 
     paused: bool
@@ -84,6 +102,7 @@ class QueueControls(msgspec.Struct, frozen=True):
     key_rate: str | None
     concurrency: int | None
     rate: str | None
+    key_limits: tuple[KeyLimits, ...] = ()
 
 
 def change_of(limits: QueueLimits) -> ControlChange:
@@ -104,6 +123,19 @@ def change_of(limits: QueueLimits) -> ControlChange:
         else:
             raise CorgiError("invalid-argument", f"{name} must be text such as '10/s', not {value!r}")
     return ControlChange(**values)
+
+
+def own_change_of(key: bytes, limits: QueueLimits) -> OwnLimitsChange:
+    """Convert the arguments of ``configure`` for one key. Raises "invalid-argument"."""
+    values = change_of(limits).limits
+    if shared := [name for name in values if name not in KEY_LIMITS]:
+        text = f"{shared[0]} limits the whole consumer group, so it cannot be set for a key"
+        raise CorgiError("invalid-argument", text, hint=f"use key_{shared[0]}")
+    if limits.get("key_concurrency", 1) is None:
+        values["key_concurrency"] = 0
+    change = msgspec.structs.replace(OwnLimitsChange(key), **values)
+    check_own_limits(change)
+    return change
 
 
 class GroupQueues:
@@ -141,9 +173,11 @@ class GroupQueues:
     async def controls(self) -> QueueControls:
         stored = [reply.controls or NO_CONTROLS for reply in await self._count(paused_keys=True)]
         keys, first = sorted([key for one in stored for key in one.paused_keys]), stored[0]
+        owns = sorted([own for one in stored for own in one.key_limits], key=lambda own: own.key)
+        key_limits = [KeyLimits(own.key, own.key_concurrency or None, own.key_rate or None) for own in owns]
         return QueueControls(
             any(one.paused for one in stored), tuple(keys), first.key_concurrency, first.key_rate or None,
-            first.concurrency or None, first.rate or None,
+            first.concurrency or None, first.rate or None, tuple(key_limits),
         )  # fmt: skip
 
     async def create(self) -> None:
@@ -163,6 +197,10 @@ class GroupQueues:
             values = [{name: getattr(controls, name) for name in names} for controls in stored]
             partitions = [partition for partition, found in enumerate(values) if found != values[0]]
             await self._change_in(partitions, ControlChange(**values[0]))
+
+    async def change_key(self, change: OwnLimitsChange) -> None:
+        request = q.LimitKey(self._route.topic, self._route.keyed[change.key], self._group, change, self._by)
+        await self._ask(request, q.LimitKeyReply)
 
     async def _change_in(self, partitions: Iterable[int], change: ControlChange) -> None:
         route = self._route
@@ -211,5 +249,5 @@ class GroupQueues:
             return 0
         return sum(end - first for cursors in partitions for first, end in cursors.unresolved)
 
-    async def _ask(self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues, kind: type[R]) -> R:
+    async def _ask(self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues | q.LimitKey, kind: type[R]) -> R:
         return await ask_for(self._shell, request, kind, group=int(self._route.groups[request.partition]))

@@ -15,7 +15,14 @@ from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
 from corgi.base.settlements import Cause
 from corgi.client.admin.missing_results import ending_tasks
-from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
+from corgi.client.admin.queue_controls import (
+    GroupQueues,
+    QueueControls,
+    QueueLimits,
+    QueueStats,
+    change_of,
+    own_change_of,
+)
 from corgi.client.admin.unknown_groups import check_group
 from corgi.client.admin.worker_lists import WorkerDescription, worker_page
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
@@ -262,24 +269,30 @@ class Queues:
         await (await self._existing(topic, group)).change(change)
 
     @write_call
-    async def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
+    async def configure(
+        self, topic: str, *, group: str, key: str | bytes | None = None, **limits: Unpack[QueueLimits]
+    ) -> QueueControls:
         """Set a consumer group's concurrency and rate limits. They apply to all of its workers together.
 
         Args:
             topic: The topic.
             group: The consumer group. It need not exist yet.
+            key: Give only this key its own `key_concurrency` or `key_rate`, higher or lower than the group's. Its
+                default is the group's limit. At most 1,000 keys of a partition can have their own.
             **limits: See `QueueLimits`. A limit that is omitted stays as it is, and None restores its default.
 
         Returns:
             The group's controls after the change.
 
         Raises:
-            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
+            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed. With `key`,
+                "unsupported-version" below feature level 11.
         """
-        change = change_of(limits)
+        name = as_bytes(key, "key")
+        change = change_of(limits) if name is None else own_change_of(name, limits)
         queues = await self._existing(topic, group, may_be_new=True)
         if change.limits:
-            await queues.change(change)
+            await (queues.change(change) if isinstance(change, ControlChange) else queues.change_key(change))
         return await queues.controls()
 
     async def controls(self, topic: str, *, group: str) -> QueueControls:

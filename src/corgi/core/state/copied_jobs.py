@@ -146,6 +146,8 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
         item = msgspec.structs.replace(item, unstarted=None, endings=())
     if isinstance(item, GroupControls) and state.level < levels.DECLARATIONS:
         item = msgspec.structs.replace(item, declared=None)
+    if isinstance(item, GroupControls) and item.controls is not None and state.level < levels.KEY_LIMITS:
+        item = msgspec.structs.replace(item, controls=msgspec.structs.replace(item.controls, key_limits=()))
     if isinstance(item, Progress) and item.endings:
         _copy_endings(state, log, item)
     if isinstance(item, Progress | Retries | GroupControls):

@@ -74,7 +74,7 @@ def _plain(thing: object) -> object:
                 bits,
                 list(tries.rows()),
                 sorted(workers.items()),
-                controls,
+                controls.stored_fields(),
                 resets,
                 *sorted(cancelled.items()),
                 *([created_ms] if created_ms else []),

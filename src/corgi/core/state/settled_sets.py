@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, ranges_of
-from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
+from corgi.base.queue_controls import NO_CONTROLS, Controls, changed_controls, with_own_limits
 from corgi.base.settlements import Cause
 from corgi.core.state.ending_ranges import NO_ENDINGS, EndingRanges
 from corgi.core.state.index import PartitionLog
@@ -284,7 +284,9 @@ class SettledSets:
         if (settlement.origin is not None or settlement.takeover is not None) and level >= levels.DECLARATIONS:
             present = self._declare(key, present, settlement)
         if settlement.controls is not None:
-            present = _with_controls(present, settlement.controls)
+            present = _with_controls(present, changed_controls(present.controls, settlement.controls))
+        if settlement.own_limits is not None and level >= levels.KEY_LIMITS:
+            present = _with_controls(present, with_own_limits(present.controls, settlement.own_limits))
         for offset in settlement.reopened:
             if not can_reopen(present, offset, log):
                 raise CorgiError("offset-out-of-range", f"message {offset} is not stored, so it cannot be retried")
@@ -307,7 +309,7 @@ class SettledSets:
         if settlement.takeover is not None:
             declared, change = after_takeover(declared, before, settlement.takeover)
             if any(value != getattr(before, name) for name, value in change.limits.items()):
-                present = _with_controls(present, change)
+                present = _with_controls(present, changed_controls(before, change))
                 self.changed.redeclared[key] = before
         return present._replace(declared=declared)
 
@@ -337,8 +339,7 @@ def _items(by_partition: dict[tuple[TopicId, int], dict[str, Settled]]) -> Itera
             yield SettledKey(group, topic, partition), settled
 
 
-def _with_controls(settled: Settled, change: ControlChange) -> Settled:
-    controls = changed_controls(settled.controls, change)
+def _with_controls(settled: Settled, controls: Controls) -> Settled:
     is_unset = controls == Controls(partitions=controls.partitions)
     return settled._replace(controls=NO_CONTROLS if is_unset else controls)
 

@@ -17,7 +17,7 @@ from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
-from corgi.base.queue_controls import ControlChange
+from corgi.base.queue_controls import ControlChange, OwnLimitsChange
 from corgi.base.records import encode_batch
 from corgi.base.retry_tracebacks import RetryTracebacks
 from corgi.base.settlements import Cause
@@ -32,7 +32,7 @@ LEVEL_6_FIELDS = 25
 LEVEL_7_FIELDS = 26
 LEVEL_8_FIELDS = 28
 LEVEL_9_FIELDS = 29
-LEVEL_11_FIELDS = 31
+LEVEL_11_FIELDS = 32
 EXAMINED_MAX = 16_384  # offsets in one examination
 
 Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
@@ -104,6 +104,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
             From that level on, it is never None if the command has a consumer's messages.
         origin: Who makes the change in ``controls`` (level 11).
         takeover: A declaration that replaces the limits (level 11).
+        own_limits: A change of the limits of one key (level 11).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -137,6 +138,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stores_outcomes: bool | None = None
     origin: Origin | None = None
     takeover: Takeover | None = None
+    own_limits: OwnLimitsChange | None = None
 
     @property
     def has_deadlines(self) -> bool:
@@ -162,6 +164,8 @@ def encode_settlement(
 
 def _field_count(stored: Settlement, level: Level) -> int:
     if (stored.origin is not None or stored.takeover is not None) and level >= levels.DECLARATIONS:
+        return LEVEL_11_FIELDS
+    if stored.own_limits is not None and level >= levels.KEY_LIMITS:
         return LEVEL_11_FIELDS
     if stored.stores_outcomes is not None and level >= levels.RECORDED_ENDINGS:
         return LEVEL_9_FIELDS

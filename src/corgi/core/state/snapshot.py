@@ -18,7 +18,7 @@ import msgspec
 from corgi.base import levels
 from corgi.base.ids import Ballot, TopicId
 from corgi.base.levels import Level
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.replica_sets import ReplicaSet
 from corgi.core.state import directory
 from corgi.core.state.backups import NO_BACKUPS, BackupState
@@ -263,13 +263,20 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     while leases := list(islice(cancelled, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(*head, cancelled=leases))]
     if settled.controls != NO_CONTROLS:
-        keys = settled.controls.paused_keys
-        for first in range(0, max(len(keys), 1), PAUSED_KEYS):
-            part = msgspec.structs.replace(settled.controls, paused_keys=keys[first : first + PAUSED_KEYS])
-            yield SectionKind.SETTLED, [_encode(SettledSection(*head, controls=part))]
+        for part in _parts_of(settled.controls):
+            yield SectionKind.SETTLED, [_encode(SettledSection(*head, controls=cast("Controls", part.stored_fields())))]
     entries = settled.tries.rows()
     while tries := list(islice(entries, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSection(*head, tries))]
+
+
+def _parts_of(controls: Controls) -> Iterator[Controls]:
+    """Divide the paused keys, and the keys with limits of their own."""
+    paused, limited = controls.paused_keys, controls.key_limits
+    for first in range(0, max(len(paused), 1), PAUSED_KEYS):
+        yield msgspec.structs.replace(controls, paused_keys=paused[first : first + PAUSED_KEYS], key_limits=())
+    for first in range(0, len(limited), PAUSED_KEYS):
+        yield msgspec.structs.replace(controls, paused_keys=(), key_limits=limited[first : first + PAUSED_KEYS])
 
 
 def _ending_sections(topic: TopicId, partition: int, endings: EndingRanges) -> Iterator[Section]:

@@ -155,7 +155,8 @@ class Restorer:
         controls = present.controls
         if section.controls is not None:
             keys = controls.paused_keys + section.controls.paused_keys
-            controls = msgspec.structs.replace(section.controls, paused_keys=keys)
+            limits = controls.key_limits + section.controls.key_limits
+            controls = msgspec.structs.replace(section.controls, paused_keys=keys, key_limits=limits)
         cancelled = {**present.cancelled, **dict(section.cancelled)} if section.cancelled else present.cancelled
         created_ms = present.created_ms or section.created_ms
         settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled, created_ms)

@@ -110,6 +110,22 @@ class LimitsChange(msgspec.Struct, forbid_unknown_fields=True):
     rate: str | UnsetType | None = UNSET
 
 
+class KeyLimits(msgspec.Struct):
+    """The limits that one key has instead of its consumer group's. With null, the group's applies.
+
+    Attributes:
+        key: The key, if it is text.
+        key_base64: Any other key.
+        key_concurrency: How many of its messages may be in flight.
+        key_rate: The rate at which its messages are delivered.
+    """
+
+    key: str | None
+    key_base64: str | None
+    key_concurrency: int | None
+    key_rate: str | None
+
+
 class Controls(msgspec.Struct):
     """A consumer group's pauses and limits. Null means no limit.
 
@@ -121,6 +137,7 @@ class Controls(msgspec.Struct):
         key_rate: The rate at which each key's messages are delivered.
         concurrency: How many messages the whole group may have in flight.
         rate: The rate at which the whole group receives messages.
+        key_limits: The keys that have limits of their own.
     """
 
     paused: bool
@@ -130,6 +147,7 @@ class Controls(msgspec.Struct):
     key_rate: str | None
     concurrency: int | None
     rate: str | None
+    key_limits: list[KeyLimits]
 
 
 @get("/topics/{topic:str}/queues")
@@ -232,10 +250,17 @@ async def get_controls(mq: Client, topic: TopicPath, group: Group) -> Controls:
 
 
 @patch("/topics/{topic:str}/queues/controls")
-async def set_limits(mq: Client, topic: TopicPath, group: Group, data: JSONBody[LimitsChange]) -> Controls:
-    """Set a consumer group's rate and concurrency limits"""
+async def set_limits(
+    mq: Client,
+    topic: TopicPath,
+    group: Group,
+    data: JSONBody[LimitsChange],
+    key: Key = None,
+    key_base64: KeyBase64 = None,
+) -> Controls:
+    """Set the rate and concurrency limits of a consumer group, or of one of its keys"""
     limits: dict[str, Any] = msgspec.to_builtins(data)
-    return _controls(await mq.queues.configure(topic, group=group, **limits))
+    return _controls(await mq.queues.configure(topic, group=group, key=bytes_of(key, key_base64, "key"), **limits))
 
 
 def _controls(one: QueueControls) -> Controls:
@@ -244,6 +269,7 @@ def _controls(one: QueueControls) -> Controls:
     return Controls(
         one.paused, [key for key in texts if key is not None], [key for key in encoded if key is not None],
         one.key_concurrency, one.key_rate, one.concurrency, one.rate,
+        [KeyLimits(*text_or_base64(own.key), own.key_concurrency, own.key_rate) for own in one.key_limits],
     )  # fmt: skip
 
 

@@ -49,23 +49,29 @@ class DispatcherHost(Protocol):
 class Backlog:
     """The messages of one consumer group in one partition.
 
-    A queue is *unordered* if its messages have no key, or the group has ``key_concurrency``. Each of its messages is
-    then leased as a *single*: a queue of one message.
+    A queue is *unordered* if its messages have no key, or its ``key_concurrency`` is above 1. Each of its messages
+    is then leased as a *single*: a queue of one message.
 
     Attributes:
         settled: The group's settled set, as last applied.
         keys_unordered: The group has ``key_concurrency``.
-        had_unordered_keys: It has had that at some time, so singles with a key may exist.
+        exceptions: The names of the queues for which a key's own limit reverses ``keys_unordered``.
+        had_unordered_keys: Some key has been unordered at some time, so singles with a key may exist.
         cost: The work done since it was last collected, in bytes of the delivery schedule's budget.
     """
 
-    __slots__ = ("cost", "had_unordered_keys", "keys_unordered", "settled", "source")
+    __slots__ = ("cost", "exceptions", "had_unordered_keys", "keys_unordered", "settled", "source")
 
     def __init__(self, source: Source, settled: Settled) -> None:
         self.source = source
         self.settled = settled
         self.keys_unordered = self.had_unordered_keys = False
+        self.exceptions: frozenset[int] = frozenset()
         self.cost = 0
+
+    @property
+    def has_unordered_keys(self) -> bool:
+        return self.keys_unordered or bool(self.exceptions)
 
     def is_gone(self, offset: Offset) -> bool:
         """Return whether the message is settled or deleted."""
@@ -77,7 +83,7 @@ class Backlog:
         return offset < source.log.cleaned.to and source.covered_to(offset) > offset and not source.hash_at(offset)
 
     def is_unordered(self, name: int) -> bool:
-        return self.keys_unordered or is_keyless(name)
+        return self.keys_unordered != (name in self.exceptions) or is_keyless(name)
 
     def name_at(self, offset: int) -> int | None:
         """Return the name of the queue in which this message is leased, or None if the index has none."""

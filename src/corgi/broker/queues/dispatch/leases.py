@@ -146,7 +146,7 @@ class Leases:
 
     def count_keys(self, queues: Iterable[Queue]) -> None:
         """Bring ``busy`` up to date after a change of ``key_concurrency``."""
-        self._counts_keys = self._backlog.keys_unordered or self._backlog.source.priorities > 1
+        self._counts_keys = self._backlog.has_unordered_keys or self._backlog.source.priorities > 1
         for queue in queues if self._counts_keys else ():
             if queue.out:
                 self._occupy_key(queue)

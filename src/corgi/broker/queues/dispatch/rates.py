@@ -61,6 +61,11 @@ class KeyRateLimits:
     def __len__(self) -> int:
         return len(self._limits)
 
+    def hand_over(self, key: int, successor: KeyRateLimits | None) -> None:
+        """Move the time of a key's last message to the limits that apply to it from now on."""
+        if (limit := self._limits.pop(key, None)) is not None and successor is not None:
+            successor._limits[key] = limit
+
     def of(self, key: int, now_ms: int) -> RateLimit:
         limits = self._limits
         limit = limits.pop(key, None)

@@ -324,8 +324,9 @@ class ReadyQueues:
         self._parked = {}
         self.rescan(self._backlog.settled.floor)
         self._lines = []
-        if self._backlog.keys_unordered:
-            self._lines = [queue for queue in self.unpacked.values() if queue.out and not queue.single]
+        if self._backlog.has_unordered_keys:
+            lines = [queue for queue in self.unpacked.values() if queue.out and not queue.single]
+            self._lines = [queue for queue in lines if self._backlog.is_unordered(queue.name)]
 
     def _dissolve_lines(self) -> None:
         """Make the last message in flight of each line a single, so that its queue can take turns beside it.

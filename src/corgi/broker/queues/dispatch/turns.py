@@ -135,7 +135,7 @@ class Turns:
         limited = (throttle.controls is not NO_CONTROLS or self._leases.busy) and not (queue.until_ms or keyless)
         if limited and not (limit := throttle.key_allowance(queue, taker, limit)):
             return []
-        if keyless or self._backlog.keys_unordered:
+        if keyless or self._backlog.keys_unordered != (queue.name in self._backlog.exceptions):
             given = self._give_unordered(queue, taker, limit)
         else:
             given = self._give(queue, taker, min(limit, run_max), run_end)
