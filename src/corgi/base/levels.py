@@ -131,6 +131,8 @@ DEBOUNCED_JOBS = Level(11)  # a named timer can be replaced by one with the same
 SCHEDULED_TOKENS = Level(11)  # the run of a schedule has a job's token, if its topic has results
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
 JOB_NAMES = Level(11)  # the steps of a topic include the names of its jobs
+BATCH_DIGESTS = Level(11)  # a producer's batch is a duplicate only if a digest of its records agrees too
+RELAYED_READS = Level(11)  # a node reads a Paxos group that it does not host, for a Kafka client
 KEY_LIMITS = Level(11)  # a key can have limits of its own
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
