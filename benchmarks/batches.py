@@ -36,7 +36,7 @@ async def open_batches(bench: Bench, topic: str, then: corgi.Message[bytes], cou
     await bench.caller.queues.pause(topic, group=GROUP, key=PAUSED)
     await asyncio.gather(*[submit() for _ in range(SUBMITTERS)])
     async with asyncio.timeout(PATIENCE_S):
-        while (await bench.caller.queues.stats(topic + ".batches", group=GROUP)).retrying < count:  # noqa: ASYNC110
+        while (await bench.caller.queues.stats(topic + ".batches", group=GROUP)).waiting < count:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
 
 

@@ -78,7 +78,7 @@ async def waiting(bench: Bench) -> None:
     await flow.submit_batch([(f"customer-1/{number}", number) for number in range(count)])
     async with worker_process(bench, WAITING_APP):
         async with asyncio.timeout(PATIENCE_S):
-            while (await bench.caller.queues.stats(flow.topic, group=GROUP)).postponed < count:  # noqa: ASYNC110
+            while (await bench.caller.queues.stats(flow.topic, group=GROUP)).waiting < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.5)
         print(f"{count:,} flows have begun to wait in {time.perf_counter() - began:.0f} s")
         await asyncio.sleep(SETTLE_S * bench.scale)

@@ -85,7 +85,7 @@ async def run_until_drained(mq, handler, topic, **options):
 
     async def is_drained():
         stats = await mq.queues.stats(topic, group=GROUP)
-        return run.done() or not (stats.ready or stats.running or stats.retrying)
+        return run.done() or not (stats.unsettled)
 
     await eventually(is_drained)
     stop.set()

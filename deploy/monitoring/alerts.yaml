@@ -281,7 +281,7 @@ groups:
         expr: |
           max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
           unless (
-            sum by (job, group, topic) (corgi_jobs_postponed) > 0
+            sum by (job, group, topic) (corgi_jobs{state="waiting"}) > 0
             and sum by (job, group, topic) (corgi_jobs{state="ready"}) == 0
           )
       - alert: CorgiConsumerBehind
@@ -312,12 +312,9 @@ groups:
         expr: |
           max by (job, group, topic) (corgi_jobs_oldest_seconds{group!=""}) > 300
           and sum by (job, group, topic) (corgi_jobs{state="running"}) == 0
-          unless sum by (job, group, topic) (
-            corgi_jobs{state="retrying"} - ignoring (state) corgi_jobs_postponed
-            or ignoring (state) corgi_jobs{state="retrying"}
-          ) > 0
+          unless sum by (job, group, topic) (corgi_jobs{state="retrying"}) > 0
           unless (
-            sum by (job, group, topic) (corgi_jobs_postponed) > 0
+            sum by (job, group, topic) (corgi_jobs{state="waiting"}) > 0
             and max by (job, group, topic) (corgi_jobs_workers) > 0
           )
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
@@ -330,14 +327,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Jobs are waiting in {{ $labels.topic }}, and {{ $labels.group }} runs none."
+          summary: "Jobs are ready in {{ $labels.topic }}, and {{ $labels.group }} runs none."
           description: "Start its workers, or check their logs."
       - record: corgi:jobs_retrying
         expr: |
-          sum by (job, group, topic) (
-            corgi_jobs{state="retrying"} - ignoring (state) corgi_jobs_postponed
-            or ignoring (state) corgi_jobs{state="retrying"}
-          ) > 0
+          sum by (job, group, topic) (corgi_jobs{state="retrying"}) > 0
           and max by (job, group, topic) (corgi_jobs_failing_seconds or corgi_jobs_oldest_seconds) > 900
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
       - alert: CorgiJobsRetrying

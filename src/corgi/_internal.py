@@ -7,7 +7,7 @@ from corgi.client.admin.job_search import was_sent
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages, pause_check
-from corgi.client.admin.topics import feature_level, history_of
+from corgi.client.admin.topics import feature_level, history_of, read_previews
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
 from corgi.client.app.app import wrap_submits
@@ -31,7 +31,7 @@ from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.partitions.start_offsets import retrieve_exception
 from corgi.client.consume.queue_reader import acknowledge_durably, is_first_delivery
-from corgi.client.consume.received import dead_letter_other, finish_running, keep_running
+from corgi.client.consume.received import dead_letter_other, finish_running, keep_running, record_ending
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
@@ -164,7 +164,9 @@ __all__ = [
     "prepared_messages_of",
     "provider_timeout_s",
     "publish_first",
+    "read_previews",
     "receive_leases",
+    "record_ending",
     "record_outbox_jobs",
     "renew_login",
     "replay_copies",

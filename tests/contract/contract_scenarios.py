@@ -428,7 +428,7 @@ def verify(team: Team, starts: Mapping[str, Collection[int]] | None = None, fail
 
     def empty() -> bool:
         stats = team.stats()
-        return not stats.ready + stats.running + stats.retrying
+        return not stats.unsettled
 
     team.release(*team.sent, *team.starts())
     finish(team, [name for name in team.sent if name not in failed])

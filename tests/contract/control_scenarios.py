@@ -144,7 +144,7 @@ class Cell:
 
     def _is_empty(self) -> bool:
         stats = self._team.stats()
-        return not stats.ready + stats.running + stats.retrying + stats.delayed
+        return not stats.unsettled + stats.delayed
 
     def _has_end_notices(self) -> bool:
         async def check(mq: corgi.Corgi) -> bool:

@@ -83,7 +83,7 @@ def test_eta_waits_in_the_cluster_until_it_is_run_now(app: Celery, servers: str,
         else:
             patch.setattr(records, "due_time", lambda _: None)
         task_id = producer.send_task("echo", [form], eta=eta).id
-    state = "delayed" if form in ("naive", "other producer") else "retrying"
+    state = "delayed" if form in ("naive", "other producer") else "waiting"
     result = app.AsyncResult(task_id)
     with corgi.connect_sync(servers) as mq:
 

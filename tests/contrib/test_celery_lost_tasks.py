@@ -50,7 +50,7 @@ class Shop:
     def await_no_marks(self) -> None:
         def count() -> int:
             stats = self.mq.queues.stats(MARKS, group=jobs.GROUP)
-            return int(stats.ready + stats.running + stats.retrying)
+            return int(stats.unsettled)
 
         eventually_sync(lambda: count() == 0)
 

@@ -47,7 +47,7 @@ class Application:
 
     async def unsettled_notices(self) -> int:
         stats = await self.mq.queues.stats(ended_topic(QUEUE), group=GROUP)
-        return stats.ready + stats.running + stats.retrying
+        return stats.unsettled
 
 
 @pytest.fixture(autouse=True)

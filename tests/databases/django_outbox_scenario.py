@@ -176,8 +176,8 @@ def check_delays(mq):
         eventually_sync(lambda: note.get_result(soon.id).is_finished)
         assert note.get_result(soon.id).started_at >= due
         assert finish(mq) == ["soon"]
-        eventually_sync(lambda: mq.queues.stats(f"{PREFIX}.default", group="workers").postponed == 1)
-        [job] = mq.jobs.list(f"{PREFIX}.default", group="workers", state="retrying").items
+        eventually_sync(lambda: mq.queues.stats(f"{PREFIX}.default", group="workers").waiting == 1)
+        [job] = mq.jobs.list(f"{PREFIX}.default", group="workers", state="waiting").items
         mq.jobs.run_now(job.id, group="workers")
         eventually_sync(lambda: ran == ["far"])
 

@@ -215,12 +215,12 @@ def test_failing_jobs_raise_alerts_that_name_their_queues(outage: Outage, tmp_pa
 
 
 @pytest.mark.parametrize(("workers", "alerts"), [(0, ["JobsWithoutWorker"]), (1, [])])
-def test_postponed_jobs_raise_an_alert_only_without_a_worker(tmp_path: Path, workers: int, alerts: list[str]) -> None:
+def test_job_behind_a_waiting_one_needs_a_worker(tmp_path: Path, workers: int, alerts: list[str]) -> None:
     labels = 'group="g",topic="t"'
     scrape = f"""
 corgi_jobs{{{labels},state="running"}} 0
-corgi_jobs{{{labels},state="retrying"}} 1
-corgi_jobs_postponed{{{labels}}} 1
+corgi_jobs{{{labels},state="ready"}} 1
+corgi_jobs{{{labels},state="waiting"}} 1
 corgi_jobs_workers{{{labels}}} {workers}
 corgi_jobs_oldest_seconds{{{labels}}} 3600
 """
@@ -229,13 +229,13 @@ corgi_jobs_oldest_seconds{{{labels}}} 3600
 
 
 @pytest.mark.parametrize(("ready", "failing_s", "alerts"), [(0, 5, []), (9, 1000, ["ConsumerBehind", "JobsRetrying"])])
-def test_age_of_a_postponed_job_raises_no_alert(tmp_path: Path, ready: int, failing_s: int, alerts: list[str]) -> None:
+def test_age_of_a_woken_flow_raises_no_alert(tmp_path: Path, ready: int, failing_s: int, alerts: list[str]) -> None:
     labels = 'group="g",topic="t"'
     scrape = f"""
 corgi_jobs{{{labels},state="ready"}} {ready}
 corgi_jobs{{{labels},state="running"}} 1
-corgi_jobs{{{labels},state="retrying"}} 2
-corgi_jobs_postponed{{{labels}}} 1
+corgi_jobs{{{labels},state="retrying"}} 1
+corgi_jobs{{{labels},state="waiting"}} 1
 corgi_jobs_oldest_seconds{{{labels}}} 3600
 corgi_jobs_failing_seconds{{{labels}}} {failing_s}
 corgi_consumer_behind_seconds{{{labels}}} 3600

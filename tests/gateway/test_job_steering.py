@@ -148,7 +148,7 @@ async def test_a_viewer_sees_the_counts_and_the_pause() -> None:
         await mq.users.grant("support", consume="mail.dead.g", view_jobs="g.replay")
         await mq.topics.create("mail.dead.g", colocate_with="mail")
         async with corgi.connect(broker.servers, token=token) as viewer:
-            assert (await viewer.queues.stats("mail", group="g")).failing == 1
+            assert (await viewer.queues.stats("mail", group="g")).retrying == 1
 
 
 async def test_steering_is_audited() -> None:

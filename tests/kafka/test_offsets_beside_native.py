@@ -49,7 +49,8 @@ def test_negative_offset_is_no_offset_elsewhere(world, client, offset):
     world.node.produce(topic, 0, b"one")
 
     def lagging():
-        return [lag for lag in lags(world.node.groups, {topic: client.topic}, 0) if lag.group == client.group]
+        found = lags(world.node.groups, {topic: client.topic}, 0, world.node.elapsed_ms)
+        return [lag for lag in found if lag.group == client.group]
 
     client.commit(0)
     assert lagging()

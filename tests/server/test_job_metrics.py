@@ -71,36 +71,36 @@ async def test_every_state_is_counted_without_workers_and_after_failovers(virtua
         leased = await lease(mq, "jobs", group, 5)
         await mq.leases.settle("jobs", [corgi.Verdict(one.receipt, "retry", "1h") for one in leased[:2]])
     async with corgi.connect(virtual_cluster.servers) as mq:
-        await check(virtual_cluster, mq, "jobs", group, 11, 3, 2, 1, 4)
+        await check(virtual_cluster, mq, "jobs", group, 11, 3, 2, 0, 1, 4)
         for node in (1, 2, 3):
             virtual_cluster.nodes.kill(node)
             await asyncio.sleep(5)
-            await check(virtual_cluster, mq, "jobs", group, 11, 3, 2, 1, 4)
+            await check(virtual_cluster, mq, "jobs", group, 11, 3, 2, 0, 1, 4)
             virtual_cluster.nodes.start(node)
             await asyncio.sleep(5)
         letters = mq.dead_letters("jobs", group=group)
         second = (await letters.page()).items[1]
         await letters.retry(lambda letter: letter.id == second.id)
-        await check(virtual_cluster, mq, "jobs", group, 12, 3, 2, 1, 3)
+        await check(virtual_cluster, mq, "jobs", group, 12, 3, 2, 0, 1, 3)
         await letters.drop()
-        await check(virtual_cluster, mq, "jobs", group, 12, 3, 2, 1, 0)
+        await check(virtual_cluster, mq, "jobs", group, 12, 3, 2, 0, 1, 0)
 
 
 async def test_a_queue_is_reported_before_its_first_worker_and_scraping_creates_nothing(virtual_cluster) -> None:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("jobs", queues=True, partitions=4)
         await mq.topics.create("log")
-        assert states(virtual_cluster, "jobs", "") == (0, 0, 0, 0, 0)
+        assert states(virtual_cluster, "jobs", "") == (0, 0, 0, 0, 0, 0)
         hour_ago = datetime.fromtimestamp(virtual_cluster.wall() - 3_600, UTC)
         for number in range(12):
             await mq.publish("jobs", b"job", key=f"k{number}", timestamp=hour_ago)
-        assert states(virtual_cluster, "jobs", "") == (12, 0, 0, 0, 0)
+        assert states(virtual_cluster, "jobs", "") == (12, 0, 0, 0, 0, 0)
         assert 3_600 <= scrape(virtual_cluster)["jobs_oldest_seconds", "", "jobs"] < 3_700
         assert not await mq.groups.list()
 
         queues = GroupQueues(mq._shell, "workers", await route_of(mq._shell, "jobs"))
         await queues.change(ControlChange(True, b"k0"))  # which creates the group in one partition
-        await check(virtual_cluster, mq, "jobs", "workers", 12, 0, 0, 0, 0)
+        await check(virtual_cluster, mq, "jobs", "workers", 12, 0, 0, 0, 0, 0)
         assert {series[1:3] for series in scrape(virtual_cluster)} == {(), ("workers", "jobs")}
         assert ("jobs_paused", "workers", "jobs") not in scrape(virtual_cluster)
         await mq.queues.pause("jobs", group="workers")
@@ -109,7 +109,7 @@ async def test_a_queue_is_reported_before_its_first_worker_and_scraping_creates_
         assert (totals["jobs_paused", "workers", "jobs"], totals["jobs_oldest_seconds", "workers", "jobs"]) == (1, 0)
 
         await mq.groups.create("second", "jobs")  # as the autoscaling guide recommends
-        assert states(virtual_cluster, "jobs", "second") == (12, 0, 0, 0, 0)
+        assert states(virtual_cluster, "jobs", "second") == (12, 0, 0, 0, 0, 0)
 
 
 async def test_a_delayed_job_ages_from_its_due_time(virtual_cluster) -> None:
@@ -126,7 +126,7 @@ async def test_the_messages_of_a_running_worker_count_as_running(virtual_cluster
         await mq.publish_many("jobs", [(f"k{number}", b"job") for number in range(5)])
         async with mq.receiver("jobs", group="workers", prefetch=2) as receiver:
             await receiver.receive()
-            await check(virtual_cluster, mq, "jobs", "workers", 3, 2, 0, 0, 0)
+            await check(virtual_cluster, mq, "jobs", "workers", 3, 2, 0, 0, 0, 0)
 
 
 @pytest.mark.virtual_cluster(nodes=3)
@@ -135,15 +135,15 @@ async def test_a_dead_letter_queue_counts_for_its_source_and_as_a_queue(virtual_
         await mq.topics.create("failures", partitions=3, **SQS)
         await mq.topics.create("jobs", redrive_topic="failures", redrive_attempts=1, **SQS)
         await mq.publish_many("jobs", [b"job"] * 4)
-        await check(virtual_cluster, mq, "jobs", "sqs", 4, 0, 0, 0, 0)
+        await check(virtual_cluster, mq, "jobs", "sqs", 4, 0, 0, 0, 0, 0)
         await reject(mq, "jobs", "sqs", 3)
-        await check(virtual_cluster, mq, "jobs", "sqs", 1, 0, 0, 0, 3)
-        await check(virtual_cluster, mq, "failures", "sqs", 3, 0, 0, 0, 0)
+        await check(virtual_cluster, mq, "jobs", "sqs", 1, 0, 0, 0, 0, 3)
+        await check(virtual_cluster, mq, "failures", "sqs", 3, 0, 0, 0, 0, 0)
         assert [one[1:] for one in scrape(virtual_cluster) if one[0] == "jobs_redrive_topic"] == [("sqs", "failures")]
 
         await mq.topics.delete("failures")  # so the next letter goes to jobs.dead.sqs
         await reject(mq, "jobs", "sqs", 1)
-        await check(virtual_cluster, mq, "jobs", "sqs", 0, 0, 0, 0, 1)
+        await check(virtual_cluster, mq, "jobs", "sqs", 0, 0, 0, 0, 0, 1)
 
 
 async def test_a_plain_topic_reports_only_its_dead_letters(virtual_cluster) -> None:
@@ -157,7 +157,7 @@ async def test_a_plain_topic_reports_only_its_dead_letters(virtual_cluster) -> N
             stop.set()
 
         await mq.run(handler, "orders", group="a b", start="earliest", order="partition", stop=stop)
-        assert states(virtual_cluster, "orders", "a b") == (None, None, None, None, 1)
+        assert states(virtual_cluster, "orders", "a b") == (None, None, None, None, None, 1)
 
 
 async def test_queues_with_jobs_come_first_and_omissions_are_reported(virtual_cluster, monkeypatch) -> None:
@@ -215,10 +215,10 @@ def test_a_share_group_of_a_plain_topic_is_counted() -> None:
     assert jobs_of(*world.nodes.values()) == {"ready": 2, "running": 1, "dead": 1}
 
 
-async def test_postponed_jobs_and_workers_are_counted(virtual_cluster: Any) -> None:
+async def test_waiting_jobs_and_workers_are_counted(virtual_cluster: Any) -> None:
     def series() -> list[int]:
         totals = scrape(virtual_cluster)
-        return [totals[name, "workers", "jobs"] for name in ("jobs_postponed", "jobs_workers")]
+        return [totals["jobs", "workers", "jobs", "waiting"], totals["jobs_workers", "workers", "jobs"]]
 
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("jobs", queues=True, partitions=1)
@@ -230,7 +230,7 @@ async def test_postponed_jobs_and_workers_are_counted(virtual_cluster: Any) -> N
         await eventually(lambda: series() == [1, 0])
 
 
-async def test_age_of_failing_jobs_omits_postponed_ones(virtual_cluster: Any) -> None:
+async def test_ages_omit_waiting_jobs(virtual_cluster: Any) -> None:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("jobs", queues=True, partitions=1)
         async with mq.receiver("jobs", group="workers") as receiver:
@@ -242,4 +242,4 @@ async def test_age_of_failing_jobs_omits_postponed_ones(virtual_cluster: Any) ->
             await asyncio.sleep(20)
             totals = scrape(virtual_cluster)
     ages = [totals[name, "workers", "jobs"] for name in ("jobs_oldest_seconds", "jobs_failing_seconds")]
-    assert ages == pytest.approx([120, 20], abs=5)
+    assert ages == pytest.approx([20, 20], abs=5)

@@ -377,7 +377,7 @@ async def _check_settlements(mq, prefix):
     assert [(place.offset, event.kind) async for place, event in events] == [
         (0, "purged"), (1, "postponed"), (2, "cancelled")
     ]  # fmt: skip
-    assert (await mq.queues.stats(topic, group=GROUP)).postponed == 1
+    assert (await mq.queues.stats(topic, group=GROUP)).waiting == 1
 
 
 async def _write_handover(mq, prefix):

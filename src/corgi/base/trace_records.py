@@ -18,6 +18,11 @@ RETRIED = 0  # the same message is delivered again
 DROPPED = 1  # there is no retry: delivery is at most once
 DEAD = 2  # the message was copied to the dead-letter topic
 MOVED = 3  # the message was copied to the retry topic
+# These are no failures, and are stored from level NOTED_ENDINGS on. They say how a job has really ended.
+CONTINUED = 4  # another message continues the job: a framework's retry, or the copy of a dead letter
+EXPIRED = 5  # its consumer has discarded it, because it was too old
+REVOKED = 6  # its consumer has discarded or stopped it on request
+NOTED_ENDINGS = {CONTINUED: "continued", EXPIRED: "expired", REVOKED: "cancelled"}  # their kinds of trace events
 
 
 class FailedAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False):

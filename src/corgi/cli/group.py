@@ -117,7 +117,8 @@ def describe(group: str, /, *, cluster: ClusterOption = None, output: OutputOpti
     who = plural(len(found.members), "member")
     if found.kind == "queues":
         who = plural(len({unit.member for unit in found.units if unit.member}), "worker")
-    print(f"{found.name}: {kind}{found.state}, {who}, lag {found.lag}{_late(late)}")
+    waiting = f", {found.waiting} waiting" if found.waiting else ""
+    print(f"{found.name}: {kind}{found.state}, {who}, lag {found.lag}{_late(late)}{waiting}")
     if found.members:
         print_table(
             ("member", "client", "instance", "topics", ">silent ms"),

@@ -53,7 +53,7 @@ def list_(
     /,
     *,
     group: ConsumerGroupOption,
-    state: Literal["ready", "running", "retrying", "delayed"] = "running",
+    state: Literal["ready", "running", "retrying", "waiting", "delayed"] = "running",
     task_id: str | None = None,
     task_name: str | None = None,
     limit: int = 20,
@@ -67,7 +67,7 @@ def list_(
     Example: corgi job list mail --group senders --state retrying
 
     JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
-    "running_ms", "cancelled", "error", "traceback", "postponed",
+    "running_ms", "cancelled", "error", "traceback",
     "task_id", "task_name", "message", "paused"}]}
 
     Parameters
@@ -177,7 +177,7 @@ def run_now(
     group: GroupOption,
     topic: str | None = None,
     all_: Annotated[bool, Parameter(name="--all", negative=())] = False,
-    state: Literal["retrying", "delayed"] | None = None,
+    state: Literal["retrying", "waiting", "delayed"] | None = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -196,7 +196,7 @@ def run_now(
     topic
         With this, JOB is the ID of a framework's task in that topic, or a name that only one task has.
     all_
-        Run all jobs of the topic that are delayed or wait for a retry.
+        Run all jobs of the topic that are retrying, waiting or delayed.
     state
         With --all, run only the jobs in this state.
     """
@@ -246,7 +246,6 @@ def _document(job: Job) -> dict[str, Any]:
         "cancelled",
         "error",
         "traceback",
-        "postponed",
         "task_id",
         "task_name",
         "held_by",
@@ -262,7 +261,6 @@ def _row(job: Job, *, paused: bool) -> tuple[str, str, int, str, str, str]:
         timing = (
             datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
         )
-        timing += ", postponed" if job.postponed else ""
         timing = f"after the transaction {one_line(job.held_by)}" if job.held_by else timing
         if paused:
             timing = "paused" if timing == "now" else f"{timing}, paused"

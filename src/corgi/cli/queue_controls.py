@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
-COUNTS = ("ready", "running", "failing", "postponed", "delayed", "dead")
+COUNTS = ("ready", "running", "retrying", "waiting", "delayed", "dead")
 KEY_LIMITS = ("key_concurrency", "key_rate")
 LIMITS = (*KEY_LIMITS, "concurrency", "rate")
 TopicArgument = Annotated[str, Parameter(help="The topic.")]
@@ -34,8 +34,8 @@ def stats(
 ) -> int:
     """Count a consumer group's messages in the whole topic.
 
-    JSON: {"ready", "running", "failing", "postponed", "delayed", "dead",
-    "retrying", "paused"}; "retrying" is the sum of "failing" and "postponed".
+    JSON: {"ready", "running", "retrying", "waiting", "delayed", "dead",
+    "paused"}
 
     Parameters
     ----------
@@ -53,7 +53,7 @@ def stats(
         say(f"warning: the dead letters are not counted, because you may not read the redrive topic of {topic}")
     counts = {name: getattr(found, name) for name in COUNTS}
     if output == "json":
-        print_json(counts | {"retrying": found.retrying, "paused": found.paused})
+        print_json(counts | {"paused": found.paused})
     else:
         print_table(
             [f">{name}" for name in COUNTS], [tuple((counts if dead_known else counts | {"dead": "unknown"}).values())]

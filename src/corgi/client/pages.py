@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import MIB
+from corgi.client.messages import Message
 
 T = TypeVar("T")
+PAGE_BYTES = 4 * MIB  # of the messages, results and errors in a page, unless its only item is larger
 _DIGITS_MAX = 18
 
 
 class Page(msgspec.Struct, Generic[T], frozen=True):
-    """A part of a long result.
+    """A part of a long result. It has at most about 4 MiB, so it can be shorter than its `limit` although more follows.
 
     Attributes:
         items: The results.
@@ -26,6 +31,57 @@ class Page(msgspec.Struct, Generic[T], frozen=True):
     next: str | None
     total: int | None = None
     scanned: int | None = None
+
+
+class _Overflow(Exception):
+    """The items that are being loaded do not fit into their page."""
+
+
+class Load:
+    """One attempt to load items. The code that reads them reports their sizes, and is interrupted if they exceed it."""
+
+    def __init__(self, bytes_max: float = inf) -> None:
+        self.size = 0
+        self.fitting = 0  # the items that were reported within the limit
+        self._bytes_max = bytes_max
+
+    def add(self, size: int, *, items: int = 1) -> None:
+        self.size += size
+        if self.size > self._bytes_max:
+            raise _Overflow
+        self.fitting += items
+
+
+class PageBudget:
+    """The bytes of one page. Sizes are not known before a read, so a read that is too large is repeated with less.
+
+    Attributes:
+        is_full: Whether an item was left out.
+    """
+
+    def __init__(self) -> None:
+        self.is_full = False
+        self._used = 0
+
+    async def fit(self, count: int, read: Callable[[int, Load], Awaitable[T]]) -> tuple[int, T]:
+        """Read as many of ``count`` items as fit, and return their number with the result. An empty page takes one."""
+        while True:
+            must_fit = not count or (count == 1 and not self._used)
+            load = Load(inf if must_fit else PAGE_BYTES - self._used)
+            try:
+                result = await read(count, load)
+            except _Overflow:
+                self.is_full = True
+                count = max(min(load.fitting, count // 2), int(not self._used))
+            else:
+                self._used += load.size
+                return count, result
+
+
+def size_of(message: Message[Any]) -> int:
+    """Return what a message counts for in a page."""
+    headers = sum([len(name) + len(value or b"") for name, value in message.headers])
+    return len(message.key or b"") + len(message.value or b"") + headers
 
 
 def cursor_of(*numbers: int) -> str:

@@ -35,7 +35,7 @@ from corgi.contrib.jobs import (
 )
 from corgi.contrib.jobs.contexts import run_in_copy
 from corgi.contrib.jobs.endings import Ending, EndingsThread
-from corgi.contrib.jobs.lifecycle import TaskEndedError
+from corgi.contrib.jobs.lifecycle import TaskEndedError, record_retry
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import is_too_large, short_error
 from corgi.contrib.jobs.topics import purge_tasks
@@ -210,7 +210,7 @@ class CorgiBroker(Broker):
             limit = limits.REQUESTS if timeout is None else limits.answered_within(deadline - time.monotonic())
             with _timing_out(QueueUnavailable):
                 stats = _call(self._client, read_stats, limit)
-            empty = 0 if stats.ready + stats.running + stats.retrying + stats.delayed else empty + 1
+            empty = 0 if stats.unsettled + stats.delayed else empty + 1
             if not empty:
                 if timeout is not None and time.monotonic() >= deadline:
                     raise QueueJoinTimeout(queue_name)
@@ -293,6 +293,7 @@ class _Consumer(Consumer):
         error = private.exception_of(message)
         if error is not None:  # the Retries middleware has enqueued another message
             self.source.settle(partial(message.received.record_failure, error))
+            self.source.settle(partial(record_retry, message.received))
         self.source.acknowledge(message.received, is_busy=bool(self._unsettled))
 
     def nack(self, message: MessageProxy) -> None:

@@ -32,7 +32,7 @@ from corgi import Corgi, CorgiError, Received
 from corgi._internal import allows_attempt
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
-from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
+from corgi.contrib.jobs.lifecycle import finish_running, keep_running, record_retry, start
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import OutcomeTooLargeError, is_too_large, short_error
 from corgi.contrib.jobs.workers import (
@@ -283,6 +283,8 @@ class _Deliveries(TaskiqMiddleware):
         if received is not None and not isinstance(exception, NoResultError):
             is_dead = not (isinstance(result.error, NoResultError) or received.cancelled)
             _ = received.record_failure(exception, dead_letter=is_dead)
+            if isinstance(result.error, NoResultError):
+                _ = record_retry(received)
 
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
         _has_run.set(True)

@@ -35,7 +35,6 @@ def job_samples(node: Node) -> Iterator[Sample | None]:
     )
     queues = [(labels, jobs) for labels, jobs in rows if "ready" in jobs.by_state]
     yield from (Sample("jobs_failing_seconds", jobs.failing_s, labels) for labels, jobs in queues)
-    yield from (Sample("jobs_postponed", jobs.postponed, labels) for labels, jobs in queues)
     yield from (Sample("jobs_workers", jobs.workers, labels) for labels, jobs in queues)
     yield from (Sample("jobs_paused", 1, labels) for labels, jobs in rows if jobs.paused)
     yield from (Sample("jobs_redrive_topic", 1, labels) for labels, jobs in rows if jobs.dead_letter_queue)

@@ -76,11 +76,11 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
     },
     "Consumer groups": {
         "consumer_lag": MetricInfo(
-            "Unacknowledged messages in the partitions that this node leads; sum it over all nodes. "
-            "Each node reports its first 2,000 pairs of consumer group and partition.",
+            "Unacknowledged messages, except waiting jobs, in the partitions that this node leads; sum it "
+            "over all nodes. Each node reports its first 2,000 pairs of consumer group and partition.",
             _CONSUMER,
         ),
-        "consumer_behind_seconds": MetricInfo("The age of the oldest unacknowledged message.", _CONSUMER),
+        "consumer_behind_seconds": MetricInfo("The age of the oldest of those messages.", _CONSUMER),
     },
     "Topic sizes": {
         "topic_disk_bytes": MetricInfo(
@@ -103,13 +103,12 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
     },
     "Jobs": {
         "jobs": MetricInfo(
-            "Jobs that are ready, running, retrying, delayed or dead, in the partitions that this node leads; sum it "
-            "over all nodes. The group is empty for a topic with queues that has no consumer group yet.",
+            "Jobs that are ready, running, retrying, waiting, delayed or dead, in the partitions that this node leads; "
+            "sum it over all nodes. The group is empty for a topic with queues that has no consumer group yet.",
             (*_CONSUMER, "state"),
         ),
         "jobs_oldest_seconds": MetricInfo("The age of the oldest ready, running or retrying job, or 0.", _CONSUMER),
-        "jobs_failing_seconds": MetricInfo("The age of the oldest retrying job that is not postponed.", _CONSUMER),
-        "jobs_postponed": MetricInfo("The retrying jobs that were postponed, and so are not failing.", _CONSUMER),
+        "jobs_failing_seconds": MetricInfo("The age of the oldest retrying job, or 0.", _CONSUMER),
         "jobs_workers": MetricInfo(
             "The most workers that are attached to one partition that this node leads.", _CONSUMER
         ),

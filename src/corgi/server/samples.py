@@ -146,7 +146,7 @@ def _consumers(driver: Driver) -> Iterator[Sample]:
     node = driver.node
     topics = node.meta.topics
     names = {number: topic.name for number, topic in topics.by_id.items()}
-    for group, topic, messages, behind_s in lags(node.groups, names, node.wall_ms()):
+    for group, topic, messages, behind_s in lags(node.groups, names, node.wall_ms(), node.elapsed_ms):
         labels = (("group", group), ("topic", topic))
         yield Sample("consumer_lag", messages, labels)
         yield Sample("consumer_behind_seconds", behind_s, labels)

@@ -276,7 +276,7 @@ class SettledInfo(WireMessage, frozen=True, array_like=True, gc=False):
     """A partition whose messages the group settles individually.
 
     All offsets before ``done_to`` are settled, and ``left`` later ones are not. ``workers`` may have messages in
-    flight.
+    flight. ``waiting`` of those left are postponed and not due, and so are all before ``backlog_from``.
     """
 
     topic: TopicId
@@ -286,6 +286,8 @@ class SettledInfo(WireMessage, frozen=True, array_like=True, gc=False):
     start: Offset
     end: Offset
     workers: tuple[str, ...] = ()
+    waiting: int = 0
+    backlog_from: Offset = Offset(0)
 
 
 class DescribeGroupReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -81,6 +81,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
         progress: Its latest progress as JSON, if that is newer than the request has asked for.
         offset: The offset of an ended job, or -1 if that is not known.
         supplement: The supplement of the result.
+        exact: The state of a "retrying" job as in ``ListJobs``, which differs if the job is postponed.
     """
 
     index: int
@@ -91,6 +92,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
     progress: bytes | None = None
     offset: int = -1
     supplement: bytes = b""
+    exact: str = ""
 
 
 class AwaitJobsReply(WireMessage, frozen=True, array_like=True, gc=False):

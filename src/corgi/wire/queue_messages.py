@@ -430,7 +430,7 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``delayed`` counts the topic's timers in the partition's Paxos group, which other partitions may share.
 
     ``unsettled`` has half-open ranges of offsets, and ``more`` says that others follow. ``postponed`` is a part
-    of ``retrying``. ``has_workers_state`` is None from a node before 0.11.0.
+    of ``retrying``, and ``due`` of ``postponed``. ``has_workers_state`` is None from a node before 0.11.0.
     """
 
     TYPE: ClassVar[int] = 185
@@ -447,6 +447,7 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     has_workers_state: bool | None = None
     has_offsets: bool = False
     has_other_groups: bool = False
+    due: int = 0
 
 
 class PurgeQueues(WireRequest, frozen=True, array_like=True, gc=False):

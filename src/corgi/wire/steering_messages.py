@@ -14,13 +14,17 @@ from corgi.wire.queue_bounds import FOUND_MAX, TOKEN_BYTES_MAX
 from corgi.wire.ranges import I64, check_partition, check_range
 
 LISTED_STATES = ("ready", "running", "retrying")
+EXACT_STATES = (*LISTED_STATES, "waiting")
 TASK_NAME_BYTES_MAX = 10_000
 POSITION_BYTES_MAX = 1_024
 RUNNING_NAMED_MAX = 10  # jobs of one listed worker
 
 
 class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
-    """Lists a consumer group's jobs in one of ``LISTED_STATES``, from the offset ``first`` on."""
+    """Lists a consumer group's jobs in one of ``LISTED_STATES``, from the offset ``first`` on.
+
+    There, a postponed job is "retrying". With ``exact``, which replaces ``state``, it is "waiting" or "ready".
+    """
 
     TYPE: ClassVar[int] = 72
     topic: TopicId
@@ -29,12 +33,14 @@ class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     state: str
     first: Offset = Offset(0)
     limit: int = 100
+    exact: str = ""
 
     def check(self) -> None:
         _check_jobs(self, self.first)
         check_range("limit", self.limit, 1, FOUND_MAX)
         if self.state not in LISTED_STATES:
             raise CorgiError("invalid-argument", f"the state must be one of {', '.join(LISTED_STATES)}")
+        _check_exact(self.exact)
 
 
 class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -217,7 +223,10 @@ class CheckNoticesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ExpediteJobs(WireRequest, frozen=True, array_like=True, gc=False):
-    """Ends the backoff of the job at ``first`` or, with ``onward``, of the next jobs from there on."""
+    """Ends the backoff of the job at ``first`` or, with ``onward``, of the next jobs from there on.
+
+    With ``exact``, only jobs in that state are affected, as in ``ListJobs``.
+    """
 
     TYPE: ClassVar[int] = 74
     topic: TopicId
@@ -226,9 +235,11 @@ class ExpediteJobs(WireRequest, frozen=True, array_like=True, gc=False):
     first: Offset
     onward: bool = False
     by: str = ""
+    exact: str = ""
 
     def check(self) -> None:
         _check_jobs(self, self.first, self.by)
+        _check_exact(self.exact)
 
 
 class ExpediteJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -274,6 +285,11 @@ class FireTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
     count: int = 0
     before: Offset = Offset(-1)
     more: bool = False
+
+
+def _check_exact(state: str) -> None:
+    if state and state not in EXACT_STATES:
+        raise CorgiError("invalid-argument", f"the state must be one of {', '.join(EXACT_STATES)}")
 
 
 def _check_jobs(

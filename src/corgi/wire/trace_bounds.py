@@ -36,6 +36,6 @@ def check_failures(failures: Sequence[r.FailedAttempt]) -> None:
         check_range("offset", failure.offset, 0, I64 - 1)
         check_range("attempt", failure.attempt, 0, U32)
         check_range("the length of an error text", len(failure.error), 0, r.ERROR_CHARACTERS_MAX)
-        check_range("outcome", failure.outcome, r.RETRIED, r.MOVED)
+        check_range("outcome", failure.outcome, r.RETRIED, r.REVOKED)
         check_range("retry_ms", failure.retry_ms, 0, DURATION_MS_MAX)
         check_range("age_ms", failure.age_ms, 0, DURATION_MS_MAX)

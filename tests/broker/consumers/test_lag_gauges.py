@@ -19,4 +19,4 @@ async def test_lag_ignores_completed_messages_that_were_deleted(virtual_cluster)
         assert (await mq.groups.describe("billing")).lag == 1
     node = virtual_cluster.nodes.process_of(1).node
     names = {number: topic.name for number, topic in node.meta.topics.by_id.items()}
-    assert [lag.messages for lag in lags(node.groups, names, node.wall_ms())] == [1]
+    assert [lag.messages for lag in lags(node.groups, names, node.wall_ms(), node.elapsed_ms)] == [1]

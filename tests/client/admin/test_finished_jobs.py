@@ -88,6 +88,30 @@ async def test_jobs_without_results_are_listed_for_their_own_group(mq, name):
     assert [job.state for job in await finished_in(mq, name)] == ["cancelled", "succeeded", "purged"]
 
 
+@pytest.mark.parametrize("has_results", [True, False])
+@pytest.mark.parametrize("action", ["retry", "replay"])
+async def test_retried_dead_letter_is_listed_once(mq, name, action, has_results):
+    attempts = 0
+
+    async def succeed_at_last(message):
+        nonlocal attempts
+        attempts += 1
+        if attempts < 3:
+            raise ValueError("not yet")
+
+    if has_results:
+        await topic_with_results(mq, name)
+        await mq.submit(name, b"x")
+    else:
+        await topic_with(mq, name, ("a", b"x"))
+    for state in ("dead", "dead", "succeeded"):
+        await mq.run(succeed_at_last, name, attempts=1, until_idle=True, **G)
+        assert [job.state for job in await finished_in(mq, name, limit=1)] == [state]
+        assert len(await finished_in(mq, name, "dead")) == (state == "dead")
+        await getattr(mq.dead_letters(name, **G), action)()
+        assert len(await finished_in(mq, name)) == (state == "succeeded")
+
+
 async def test_expired_job_with_a_dead_letter_is_dead(mq, name):
     await mq.topics.create(name, kind="jobs", partitions=1, results="1h", results_group="g", queue_dead_letters=True)
     job = await mq.submit(name, b"x", expires=1)
@@ -115,7 +139,7 @@ async def test_rare_state_is_found_without_tracing_the_other_jobs(mq, name, monk
     await run_all(mq, name)
     await mq.publish_many(name, [b"waiting"] * 100)
     traced, infos = [], Traces.infos_of
-    monkeypatch.setattr(Traces, "infos_of", lambda self, route, hits: traced.extend(hits) or infos(self, route, hits))
+    monkeypatch.setattr(Traces, "infos_of", lambda *arguments: traced.extend(arguments[2]) or infos(*arguments))
     monkeypatch.setattr(finished, "WINDOW", 16)
     monkeypatch.setattr(finished, "WINDOWS_MAX", 2)
     pages = await pages_of(mq, name, "dead")

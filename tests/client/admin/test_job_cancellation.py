@@ -260,7 +260,7 @@ def test_thread_sees_the_cancellation_and_keeps_its_key(servers, name):
             [job] = eventually_sync(lambda: mq.jobs.list(name, state="running", **G).items)
             assert mq.jobs.cancel(job.id, **G) == RUNNING
             proceed.set()
-            [job] = eventually_sync(lambda: mq.jobs.list(name, state="retrying", **G).items)
+            [job] = eventually_sync(lambda: mq.jobs.list(name, state="waiting", **G).items)
             mq.jobs.run_now(job.id, **G)
             eventually_sync(lambda: len(log) == 4)
             assert mq.jobs.run_all_now(name, **G) == 0

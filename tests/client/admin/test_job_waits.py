@@ -148,9 +148,9 @@ async def test_resent_postponement_changes_nothing(mq, name, virtual_cluster, mo
     await topic_with(mq, name, ("a", b"first"), ("a", b"next"))
     run = asyncio.create_task(run_postponing(mq, name, virtual_cluster, 1))
     await asyncio.sleep(30)
-    [before] = await jobs_in(mq, name, "retrying")
+    [before] = await jobs_in(mq, name, "waiting")
     resend[0]()
-    [after] = await jobs_in(mq, name, "retrying")
+    [after] = await jobs_in(mq, name, "waiting")
     assert abs(after.due_ms - before.due_ms) < 1_000
     await run
     assert await kinds_of(mq, name, 0) == ["postponed", "done"]

@@ -26,7 +26,7 @@ async def test_each_run_has_an_id_a_status_and_a_result(virtual_cluster):
     async with working(app):
         first, second = report.job(await ids.get()), report.job(await ids.get())
         await until_state(first, "waiting")
-        listed = await mq.jobs.list(report.topic, group="workers", state="retrying")
+        listed = await mq.jobs.list(report.topic, group="workers", state="waiting")
         assert listed.items[0].job_id == first.id
         assert await first.send("pages", 7)
         assert await first.result() == 7

@@ -134,7 +134,7 @@ async def test_lag_metric_of_a_stopped_group_includes_added_partitions(mq, name,
     await publish_to_each(mq, name, b"new")
     node = virtual_cluster.nodes.process_of(1).node
     names = {number: topic.name for number, topic in node.meta.topics.by_id.items()}
-    [lag] = lags(node.groups, names, node.wall_ms())
+    [lag] = lags(node.groups, names, node.wall_ms(), node.elapsed_ms)
     expect(lag.messages, PARTITIONS)
 
 

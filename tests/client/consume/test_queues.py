@@ -486,7 +486,7 @@ def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, caps
         "dead": 0,
         "paused": False,
         "failing": 0,
-        "postponed": 0,
+        "waiting": 0,
     }
     assert main(["queue", "purge", name, "--group", "app", "--cluster", servers]) != 0
     assert queue("purge", name, "--all") == {"purged": 2}

@@ -60,7 +60,7 @@ def callbacks_due(cluster):
         census = JobCensus(node, node.services.led_partitions)
         list(census.count())
         jobs = census.jobs[BATCHES, GROUP]
-        due += sum(jobs.by_state[state] for state in ("ready", "running", "retrying")) - jobs.postponed
+        due += sum(jobs.by_state[state] for state in ("ready", "running", "retrying"))
     return due
 
 

@@ -307,7 +307,7 @@ class BusinessRun:
     async def _await_idle(self):
         async def is_busy(name):
             stats = await self.call(lambda: self._mq.queues.stats(f"{APP}.{name}", group="workers"))
-            return bool(stats.ready or stats.running or stats.retrying or stats.delayed)
+            return bool(stats.unsettled or stats.delayed)
 
         while True:
             before = self.events

@@ -211,7 +211,7 @@ class FlowRun(Run):
         """Return whether no job is left that has not started yet, such as one whose submit was in doubt."""
         for name in FUNCTIONS:
             stats = await self.mq.queues.stats(f"{APP}.{name}", group="workers")
-            if stats.ready or stats.running or stats.retrying or stats.delayed or stats.dead:
+            if stats.unsettled or stats.delayed or stats.dead:
                 return False
         return True
 

@@ -51,9 +51,11 @@ def _statuses(state, view):
         return ["running"]
     if view.settled:
         return [UNLISTED]
+    if view.postponed:  # the model knows the earliest time at which it is due
+        return ["waiting"] if view.not_before > state.now else ["ready", "waiting"]
     if view.attempts or view.not_before > state.now:
         return ["retrying"]
-    if view.postponed or view.suspect:
+    if view.suspect:
         return ["ready", "retrying"]
     return ["ready"]
 
@@ -78,15 +80,13 @@ def _compare_listing(state, group, items):
         view.listed_as_retrying = actual == "retrying"
         if item and not view.settled:
             expect("listed attempts", item.attempts, view.attempts, group, job.number)
-        if view.not_before > state.now:
-            expect("mark of a postponed job", item.postponed, view.postponed, group, job.number)
 
 
 def _compare_counts(state, name, stats):
     group = state.groups[name]
     unsettled = len(state.unsettled(name))
     settled_but_running = sum(view.settled for _, view in state.running(name))
-    if abs(stats.ready + stats.running + stats.retrying - unsettled) > settled_but_running:
+    if abs(stats.unsettled - unsettled) > settled_but_running:
         raise Mismatch("the counts differ from the listing", name, stats, unsettled)
     if not state.consumers(name) and not settled_but_running:  # nothing is prefetched
         expect("count of running jobs", stats.running, len(state.running(name)), name)

@@ -65,7 +65,7 @@ async def _observe_group(run, state, group, thorough):
     mq = run.mq
     expected = {one for job, view in state.views(group) for one in listed_states(state, job, view)}
     jobs = []
-    for job_state in ("ready", "retrying", "running"):
+    for job_state in ("waiting", "ready", "retrying", "running"):
         if thorough or job_state in expected:
             jobs += await _list_jobs(mq, group, job_state)
     seen = GroupObservation(jobs, await mq.queues.stats(TOPIC, group=group))

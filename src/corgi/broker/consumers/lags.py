@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.offset_ranges import count_from
 from corgi.base.part_names import continues_bookkeeping
 from corgi.broker.service.host import PaxosGroup
+from corgi.broker.service.waiting_jobs import waiting_jobs
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.transaction_rules import control_batch
 
@@ -19,7 +20,7 @@ _MARKER_BYTES = len(control_batch(0, 0, 0, commit=True))
 
 
 class Lag(NamedTuple):
-    """A group's lag in a topic. ``behind_s`` is the age of its oldest unprocessed message."""
+    """A group's lag in a topic, without waiting jobs. ``behind_s`` is the age of its oldest unprocessed message."""
 
     group: str
     topic: str
@@ -27,12 +28,14 @@ class Lag(NamedTuple):
     behind_s: float
 
 
-def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -> list[Lag]:
+def lags(
+    groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int, elapsed_ms: Callable[[GroupId], int]
+) -> list[Lag]:
     """Return the lags, computed from at most ``POSITIONS_MAX`` positions."""
     worst: dict[tuple[str, TopicId, int], tuple[int, int]] = {}  # by partition: message count and oldest timestamp
-    for group, log, offset, left in islice(_positions(groups, names), POSITIONS_MAX):
+    for group, log, offset, left in islice(_positions(groups, names, elapsed_ms), POSITIONS_MAX):
         end = _end(log)
-        left = min(left, end - offset)
+        left = max(min(left, end - offset), 0)
         key = group, log.topic, log.partition
         since = now_ms
         if left > 0:
@@ -50,7 +53,7 @@ def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -
 
 
 def _positions(
-    groups: Iterable[PaxosGroup], names: dict[TopicId, str]
+    groups: Iterable[PaxosGroup], names: dict[TopicId, str], elapsed_ms: Callable[[GroupId], int]
 ) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
     """Yield the consumer group, the partition, the first unprocessed offset, and the number of unprocessed messages."""
     for group in groups:
@@ -67,8 +70,9 @@ def _positions(
         for (name, topic, partition), settled in machine.settled.items():
             log = machine.partitions.get((topic, partition))
             if log is not None:
-                offset = Offset(max(settled.floor, log.start))
-                yield name, log, offset, machine.visible_set(name, log).count_open(offset, log.end)
+                visible = machine.visible_set(name, log)
+                waiting, offset = waiting_jobs(visible, max(settled.floor, log.start), elapsed_ms(group.id))
+                yield name, log, offset, visible.count_open(log.start, log.end) - waiting
 
 
 def _end(log: PartitionLog) -> Offset:

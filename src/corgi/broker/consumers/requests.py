@@ -41,6 +41,7 @@ from corgi.broker.consumers.queries import (
 from corgi.broker.consumers.resets import GroupResets
 from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Terms
+from corgi.broker.consumers.waiting import may_query_waiting, waiting_query
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
@@ -79,6 +80,7 @@ class GroupRequests(Service):
         self._terms = terms
         self._coordinator = coordinator
         self._classic = classic
+        self._waiting = waiting_query(host)
         self.changes = GroupChanges(host, router, terms, coordinator, classic, shares, queries)
         self.deletions = GroupDeletions(host, queries, terms, coordinator, self.changes, filters)
         self.resets = GroupResets(host, sleeps, terms, coordinator, self.changes)
@@ -128,7 +130,23 @@ class GroupRequests(Service):
             results = await self._queries.query(client, CURSORS, asked, timeout_s(message.timeout_ms), current=False)
             results.check()
             cursors += await self._infos(client, results, added)
-        return replace(described, cursors=cursors)
+        settled = await self._with_waiting(client, message, places, described.settled)
+        return replace(described, cursors=cursors, settled=settled)
+
+    async def _with_waiting(
+        self, client: ClientSession, message: g.DescribeGroup, places: GroupProgress, settled: tuple[g.SettledInfo, ...]
+    ) -> tuple[g.SettledInfo, ...]:
+        asked = {number: message.group for number, rows in places.sets.rows.items() if any(row.left for row in rows)}
+        if not (asked and may_query_waiting(self._host)):
+            return settled
+        results = await self._queries.query(client, self._waiting, asked, timeout_s(message.timeout_ms), current=False)
+        results.check()
+        rows = {(row.topic, row.partition): row for row in results.all()}
+        return tuple([
+            one if (row := rows.get((one.topic, one.partition))) is None
+            else replace(one, waiting=min(row.jobs, one.left), backlog_from=row.backlog_from)
+            for one in settled
+        ])  # fmt: skip
 
     def _added_units(self, described: g.DescribeGroupReply, places: GroupProgress) -> list[g.Unit]:
         """Return the units of partitions that were added to a topic after the group's last member had left it."""

@@ -24,6 +24,7 @@ from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
+from corgi.broker.consumers.waiting import waiting_query
 from corgi.broker.delays.debouncing import Debouncing
 from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, UNIQUE_JOB, Deduplication
 from corgi.broker.delays.early import EarlyRelease
@@ -207,7 +208,7 @@ class Services:
         self.users = Users(node, node.send, partial(_votes, node))
         self._claims = ClaimTable(node)
         self._idleness = IdlenessReader(node)
-        self.answers = Answers(node, node.send, (*KINDS, self._claims.kind, self._idleness.kind))
+        self.answers = Answers(node, node.send, (*KINDS, self._claims.kind, self._idleness.kind, waiting_query(node)))
         self.queries = Queries(node, node.send, self.answers)
         self.misplaced_keys = MisplacedKeyLog(node)
         self.topic_sizes = TopicSizes(node, self.queries)

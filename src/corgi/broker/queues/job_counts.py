@@ -1,7 +1,7 @@
 """The number of jobs in each state. Both ``CountQueues`` and the metrics are answered from here.
 
 Counting reads the replicated state, and a dispatcher only if there is one. It therefore works without workers, changes
-nothing, and costs the same for any backlog.
+nothing, and costs the same for any number of ready jobs.
 """
 
 from __future__ import annotations
@@ -20,23 +20,31 @@ from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import continuing_jobs, is_waiting_suspect
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
+from corgi.broker.service.waiting_jobs import waiting_jobs
 from corgi.core.state.cursors import CursorKey
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.settled import Settled
 from corgi.core.state.topics import Topic
 
-STATES = ("ready", "running", "retrying", "delayed", "dead")
+STATES = ("ready", "running", "retrying", "waiting", "delayed", "dead")
 FAILING_SCAN_RUNS = 2_000  # bounds one step of a census
 NO_GROUP = ""  # stands for the future consumer group of a topic that has none yet
 
 
 class Unsettled(NamedTuple):
-    """A consumer group's unsettled messages in one partition. ``postponed`` is a part of ``retrying``."""
+    """A consumer group's unsettled messages in one partition.
+
+    Attributes:
+        due: The part of ``ready`` whose postponement has ended.
+        backlog_from: The first unsettled offset that is not waiting.
+    """
 
     ready: int
     running: int
     retrying: int
-    postponed: int
+    waiting: int
+    due: int
+    backlog_from: Offset
 
 
 @dataclass(slots=True)
@@ -45,16 +53,14 @@ class Jobs:
 
     Attributes:
         by_state: The counts that this node knows. For a plain topic without a share group, that is only "dead".
-        postponed: The retrying jobs that their handlers have postponed.
         workers: The largest number of workers that are attached to one of the partitions.
-        oldest_s: The age of the oldest unsettled message, or 0.
+        oldest_s: The age of the oldest unsettled message that is not waiting, or 0.
         failing_s: The age of the oldest message that waits for a retry after a failure, or 0.
         paused: Whether the whole consumer group is paused.
         dead_letter_queue: Whether the topic is the redrive topic of another one.
     """
 
     by_state: Counter[str] = field(default_factory=Counter)
-    postponed: int = 0
     workers: int = 0
     oldest_s: float = 0.0
     failing_s: float = 0.0
@@ -72,12 +78,15 @@ def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | 
     if work is not None and settled.tries:
         leased = [offset for offset in leased if not is_waiting_suspect(work, Offset(offset))]
     running = [offset for offset in leased if offset >= log.start and not settled.has(offset)]
-    waiting = settled.count_open(log.start, log.end) - len(running)
+    others = settled.count_open(log.start, log.end) - len(running)
     redelivered = [tried for tried in map(settled.tries.get, leased) if tried is not None] if settled.tries else []
-    retrying = min(len(settled.tries) - len(redelivered), waiting)
-    postponed = min(settled.tries.postponed - sum(tried.postponed for tried in redelivered), retrying)
+    returned = min(len(settled.tries) - len(redelivered), others)
+    postponed = min(settled.tries.postponed - sum(tried.postponed for tried in redelivered), returned)
+    not_due, backlog_from = waiting_jobs(settled, log.start, elapsed_ms)
+    waiting = min(not_due - sum(tried.state_at(elapsed_ms) == "waiting" for tried in redelivered), postponed)
+    retrying, due = returned - postponed, postponed - waiting
     continuing = () if work is None else continuing_jobs(work).keys() - set(running)
-    return Unsettled(waiting - retrying, len(running) + len(continuing), retrying, postponed)
+    return Unsettled(others - retrying - waiting, len(running) + len(continuing), retrying, waiting, due, backlog_from)
 
 
 def count_delayed(group: PaxosGroup, topic: TopicId) -> int:
@@ -166,13 +175,14 @@ class JobCensus:
         work = None if part is None or part.ended else part.works.get(name)
         jobs = self.jobs[topic.name, name]
         counts = count_unsettled(log, settled, work, self._host.elapsed_ms(group.id))
-        jobs.by_state.update(ready=counts.ready, running=counts.running, retrying=counts.retrying, dead=0)
-        jobs.postponed += counts.postponed
+        jobs.by_state.update(
+            ready=counts.ready, running=counts.running, retrying=counts.retrying, waiting=counts.waiting, dead=0
+        )
         if work is not None:
             jobs.workers = max(jobs.workers, len(work.workers))
         jobs.paused |= settled.controls.paused
-        jobs.oldest_s = max(jobs.oldest_s, self._age_s(log, settled.next_open(log.start)))
-        if counts.retrying > counts.postponed:
+        jobs.oldest_s = max(jobs.oldest_s, self._age_s(log, counts.backlog_from))
+        if counts.retrying:
             jobs.failing_s = max(jobs.failing_s, self._age_s(log, _first_failing(log, settled)))
 
     def _age_s(self, log: PartitionLog, offset: Offset) -> float:

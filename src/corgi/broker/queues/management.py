@@ -61,6 +61,7 @@ class Management(Service):
             log = part.log
             settled = self._led.visible_set(part, message.group)
             unsettled = count_unsettled(log, settled, part.works.get(message.group), self._host.elapsed_ms(part.group))
+            postponed = unsettled.waiting + unsettled.due
             delayed = count_delayed(self._host.groups[part.group], log.topic)
             controls = settled.controls
             if not message.paused_keys:
@@ -71,17 +72,18 @@ class Management(Service):
             return q.CountQueuesReply(
                 OK,
                 "",
-                unsettled.ready,
+                unsettled.ready - unsettled.due,
                 unsettled.running,
-                unsettled.retrying,
+                unsettled.retrying + postponed,
                 delayed,
                 controls,
                 listed,
                 any(ranges),
-                unsettled.postponed,
+                postponed,
                 has_workers_state(machine.settled, key) or settled.controls != NO_CONTROLS,  # as after a restore
                 has_offsets(machine.cursors, key),
                 has_other_groups(machine.settled, machine.cursors, log, message.group),
+                unsettled.due,
             )
 
     @handles(

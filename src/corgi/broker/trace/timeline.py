@@ -32,7 +32,7 @@ from corgi.base.settlements import (
     settled_kind,
     shown_name,
 )
-from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
+from corgi.base.trace_records import DEAD, DROPPED, NOTED_ENDINGS, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
 from corgi.core.state.settlement_records import Settlement, lease_runs
 from corgi.core.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote
@@ -197,7 +197,7 @@ class Timeline:
             if failure.offset == self.offset:
                 # The report may be stored after the commit of the successful retry, so it is sorted by its own time.
                 event = replace(_failure_event(record, body.by, failure), noted=True)
-                self._append(event, event.timestamp - (failure.outcome != DROPPED))
+                self._append(event, event.timestamp - (failure.outcome not in (DROPPED, *NOTED_ENDINGS)))
         commit = body.commit
         if commit and contains(commit.handled, self.offset) and self._in_slice(record.key.slice, commit.slices):
             self._handled(record, body.by, commit, _NO_OUTCOME)
@@ -315,5 +315,7 @@ def _failure_event(record: HistoryRecord, by: str, failure: FailedAttempt) -> Ev
     time = max(record.timestamp - failure.age_ms, 0)
     if failure.outcome == DEAD:
         return EventInfo(time, "dead", record.key.group, by, text=failure.error)
+    if failure.outcome in NOTED_ENDINGS:
+        return EventInfo(time, NOTED_ENDINGS[failure.outcome], record.key.group, by, text=failure.error)
     again = time + failure.retry_ms if failure.retry_ms else 0
     return EventInfo(time, "failed", record.key.group, by, failure.attempt, failure.error, again)

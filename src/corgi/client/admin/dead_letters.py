@@ -36,7 +36,7 @@ from corgi.base.records import RecordFields
 from corgi.base.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
-from corgi.client.admin.letter_copies import LetterCopies
+from corgi.client.admin.letter_copies import LetterCopies, note_continued
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
@@ -46,7 +46,7 @@ from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.pages import Page, cursor_of, numbers_in
+from corgi.client.pages import PAGE_BYTES, Page, cursor_of, numbers_in
 from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.publishing import Publisher
 from corgi.client.results.ids import ByName, is_submitted, parse_id
@@ -60,7 +60,6 @@ from corgi.wire.group_messages import CursorInfo
 CHUNK_LETTERS = 500  # resolved by one commit
 CHUNK_BYTES = 512 * 1024
 PAGE_LETTERS_MAX = 10_000
-PAGE_BYTES = 4 * 1024 * 1024  # a page ends at the letter that exceeds this
 FETCH_BYTES = 128 * 1024
 RESOLVED_RANGES_MAX = BOOKKEEPER_SLICES_MAX * RANGES_MAX  # in a partition
 
@@ -423,7 +422,15 @@ class DeadLetters:
                 return True
             return await copies.publish(route, partition, fields, _token_of(dead, letter))
 
-        return await (_by_key if is_separate else _in_order)(publish, chunk)
+        remaining = await (_by_key if is_separate else _in_order)(publish, chunk)
+        if route.queues:
+            is_same_topic, left = dead.topic > route.topic, {letter.offset for letter in remaining}
+            copied = [letter for letter in chunk if letter.offset not in left]
+            known = [one for one in copied if one.offset in stored or (is_same_topic and not one.unverified)]
+            places = [(number_in(one, letters.PARTITION), number_in(one, letters.OFFSET)) for one in known]
+            valid = [place for place in places if 0 <= place[0] < route.partitions and place[1] >= 0]
+            await note_continued(self._shell, route, self._group, valid)
+        return remaining
 
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)

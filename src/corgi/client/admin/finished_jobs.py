@@ -15,14 +15,14 @@ from corgi.base.errors import CorgiError
 from corgi.base.settlements import STARTED_LATER
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.pages import Page
+from corgi.client.pages import Load, Page, PageBudget
 from corgi.client.results.ids import is_submitted, job_id_of, parse_id
 from corgi.client.results.watch import ask_about
-from corgi.client.trace.finder import Finder, bounded, parse_cursor
+from corgi.client.trace.finder import Finder, Hit, bounded, parse_cursor
 from corgi.client.trace.search import PARTITIONS_AT_ONCE
 from corgi.client.trace.traces import Traces, traced_message
 from corgi.client.transport.shell import Shell
-from corgi.wire.trace_messages import EventInfo, FindMessages
+from corgi.wire.trace_messages import EventInfo, FindMessages, TraceInfo
 
 FinishedState = Literal[
     "succeeded", "failed", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "unknown"
@@ -41,8 +41,8 @@ class FinishedJob(msgspec.Struct, frozen=True):
     Attributes:
         id: The ID of a submitted job, for `mq.job`. Otherwise `topic/partition@offset`.
         state: "succeeded" if it was acknowledged, "dead", "cancelled", "purged", "expired", "skipped" or "filtered".
-            It is "failed" if it was acknowledged with `Received.record_failure` and no dead letter, like a task that
-            its framework retries as a new message. It is "unknown" if its history was deleted, and it has no stored
+            It is "failed" if it was acknowledged with `Received.record_failure` and no dead letter. A task that Celery
+            has revoked is "cancelled" or "expired". It is "unknown" if its history was deleted, and it has no stored
             outcome.
         message: The message.
         ended_ms: When it has ended, in milliseconds since 1970, or 0 if that is not known.
@@ -67,18 +67,31 @@ async def finished_page(
     request = FindMessages(route.topic, 0, limit, finished_by=group, ending=state or "")
     requests = [replace(request, partition=partition) for partition in range(route.partitions)]
     finder = Finder(shell, route, requests, parse_cursor(after), PARTITIONS_AT_ONCE)
-    has_results = group == route.info.settings.results_group
+
+    async def read(hits: list[Hit], load: Load) -> list[FinishedJob]:
+        traces = await Traces(shell).infos_of(route, hits, load)
+        return [job for job in await finished_among(shell, route, group, traces, load) if state in (None, job.state)]
+
     jobs: list[FinishedJob] = []
+    budget = PageBudget()
     for _ in range(ROUNDS_MAX):
-        found = []
-        for partition, info in await Traces(shell).infos_of(route, await finder.take(limit - len(jobs))):
-            events = [event for event in info.events if event.group == group]
-            if ending := _ending_of(events, has_results=has_results):
-                found.append(_job_of(traced_message(route.name, partition, info), ending, has_results=has_results))
-        jobs += [job for job in await _with_outcomes(shell, route, found) if state in (None, job.state)]
-        if len(jobs) == limit or not finder.positions:
+        jobs += await finder.read(await finder.take(limit - len(jobs)), budget, read)
+        if len(jobs) == limit or budget.is_full or not finder.positions:
             break
     return Page(jobs, finder.cursor)
+
+
+async def finished_among(
+    shell: Shell, route: TopicRoute, group: str, traces: Sequence[tuple[int, TraceInfo]], load: Load | None = None
+) -> list[FinishedJob]:
+    """Return the jobs that have ended with these messages, which come with their partitions."""
+    has_results = group == route.info.settings.results_group
+    found = []
+    for partition, info in traces:
+        events = [event for event in info.events if event.group == group]
+        if ending := _ending_of(events, has_results=has_results):
+            found.append(_job_of(traced_message(route.name, partition, info), ending, has_results=has_results))
+    return await _with_outcomes(shell, route, found, load or Load())
 
 
 def _job_of(message: Message[bytes], event: EventInfo, *, has_results: bool) -> FinishedJob:
@@ -89,26 +102,35 @@ def _job_of(message: Message[bytes], event: EventInfo, *, has_results: bool) -> 
 
 
 def _ending_of(events: Sequence[EventInfo], *, has_results: bool) -> EventInfo | None:
-    """Return the first ending since the job was last reopened. A worker may still acknowledge a cancelled job.
+    """Return the first ending since the job was last reopened, or None if another message continues the job.
 
-    Frameworks also acknowledge tasks that fail, and record the failure before or after that. Such a failure replaces
-    the acknowledgement, except in a group with results, whose jobs are listed with the states of their handles.
+    A worker may still acknowledge a cancelled job. Frameworks also acknowledge tasks that fail or that they discard,
+    and record that before or afterwards. Such a record replaces the acknowledgement, except in a group with results,
+    whose jobs are listed with the states of their handles.
     """
     ending = failure = None
+    is_continued = False
     for event in events:
         if event.kind == "reopened":
             ending = failure = None
+            is_continued = False
+        elif event.kind == "continued":
+            is_continued = True
+        elif event.noted and event.kind in ("cancelled", "expired"):
+            failure = event
         elif ending is None and event.kind in _ENDINGS:
             ending = event
         elif event.kind in ("failed", "dead"):
             is_last_attempt = event.noted or ending is not None
             failure = event if is_last_attempt else None
+    if is_continued:
+        return None
     if ending is None or ending.kind != "done" or has_results:
         return ending
     return failure or ending
 
 
-async def _with_outcomes(shell: Shell, route: TopicRoute, jobs: Sequence[FinishedJob]) -> list[FinishedJob]:
+async def _with_outcomes(shell: Shell, route: TopicRoute, jobs: Sequence[FinishedJob], load: Load) -> list[FinishedJob]:
     """Add the results of submitted jobs, and the states that their traces no longer have."""
     completed = list(jobs)
     by_partition: dict[int, list[int]] = {}
@@ -123,6 +145,7 @@ async def _with_outcomes(shell: Shell, route: TopicRoute, jobs: Sequence[Finishe
                 raise CorgiError("malformed-frame", "the node's reply has no reports")
             reports = {positions[report.index]: report for report in reply.reports}
             for at, report in reports.items():
+                load.add(len(report.value or b""), items=0)
                 if (state := _BY_REPORT.get(report.state)) is not None:
                     completed[at] = replace(jobs[at], state=state, error=report.error, result=report.value)
             positions = [at for at in positions if at not in reports]

@@ -103,8 +103,10 @@ class GroupUnit(msgspec.Struct, frozen=True):
         ahead: The number of completed messages above the checkpoint.
         start: The partition's first offset.
         end: The partition's end offset.
-        lag: The number of offsets not yet completed. With slices, it includes other slices' messages above the
-            checkpoint.
+        lag: The number of offsets not yet completed, without those that are `waiting`. With slices, it includes other
+            slices' messages above the checkpoint.
+        waiting: The jobs that are postponed and not due yet, such as suspended flows.
+        backlog_from: All uncompleted messages before this offset are waiting. 0 if none is postponed.
     """
 
     topic: str
@@ -119,6 +121,8 @@ class GroupUnit(msgspec.Struct, frozen=True):
     lag: int
     metadata: str
     committed_ms: int
+    waiting: int = 0
+    backlog_from: int = 0
 
 
 class GroupDelivery(msgspec.Struct, frozen=True):
@@ -167,9 +171,14 @@ class GroupDescription(msgspec.Struct, frozen=True):
             worst[place] = max(worst.get(place, 0), unit.lag)
         return sum(worst.values())
 
+    @property
+    def waiting(self) -> int:
+        """The jobs that are postponed and not due yet. They are not part of the lag."""
+        return sum(unit.waiting for unit in self.units)
+
 
 class OldestMessage(NamedTuple):
-    """The first message that a consumer group has not completed in one partition.
+    """The first message that a consumer group has not completed in one partition, and that is not waiting.
 
     Attributes:
         timestamp: The message's timestamp, in ms since the Unix epoch.
@@ -277,7 +286,7 @@ class Groups:
         described = group if isinstance(group, GroupDescription) else await self.describe(group)
         late = sorted([unit for unit in described.units if unit.lag], key=lambda unit: -unit.lag)[:limit]
         cached = {one[:3]: one for one in known}
-        units = {(unit.topic, unit.partition, max(unit.checkpoint, unit.start)): unit for unit in late}
+        units = {(unit.topic, unit.partition, _first_offset(unit)): unit for unit in late}
         found = {cached[place] for place in units if place in cached}
         if unread := [unit for place, unit in units.items() if place not in cached]:
             reply = await ask_for(self._shell, Metadata(tuple({unit.topic for unit in unread})), MetadataReply)
@@ -502,7 +511,7 @@ class Groups:
     async def _first(self, unit: GroupUnit, info: TopicInfo) -> Piece:
         """Read from the checkpoint up to the first visible message. Raises only retryable errors."""
         place = FetchTarget(info.name, TopicId(info.topic), unit.partition, int(info.groups[unit.partition]))
-        return await fetch_first(self._shell, place, max(unit.checkpoint, unit.start), unit.end)
+        return await fetch_first(self._shell, place, _first_offset(unit), unit.end)
 
     async def _resolve_offsets(self, info: TopicInfo, to: ResetTo, partitions: Iterable[int] | None) -> dict[int, int]:
         """Resolve ``to`` into an offset per partition. Raises "invalid-argument" or "unknown-partition"."""
@@ -524,6 +533,10 @@ class Groups:
         return {number: found[number] for number in numbers}
 
 
+def _first_offset(unit: GroupUnit) -> int:
+    return max(unit.checkpoint, unit.start, unit.backlog_from)
+
+
 def _oldest(message: Message[bytes]) -> OldestMessage:
     key = message.key if len(message.key or b"") <= KEY_BYTES_MAX else None
     return OldestMessage(message.topic, message.partition, message.offset, message.timestamp, key)
@@ -543,7 +556,7 @@ def _settled(one: SettledInfo, names: Mapping[int, str]) -> GroupUnit:
     ahead = int(one.end) - int(one.done_to) - one.left
     return GroupUnit(
         names.get(one.topic, str(one.topic)), one.partition, 0, ", ".join(one.workers), 0, int(one.done_to), ahead,
-        int(one.start), int(one.end), one.left, "", 0,
+        int(one.start), int(one.end), one.left - one.waiting, "", 0, one.waiting, int(one.backlog_from),
     )  # fmt: skip
 
 

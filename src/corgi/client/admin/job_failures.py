@@ -9,6 +9,7 @@ from operator import itemgetter
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.client.core.routing import TopicRoute
+from corgi.client.pages import Load
 from corgi.client.trace.finder import ask_leader
 from corgi.client.transport.shell import Shell
 from corgi.wire.trace_bounds import TRACED_MAX
@@ -18,7 +19,7 @@ Position = tuple[int, int]  # partition and offset
 
 
 async def last_failures(
-    shell: Shell, route: TopicRoute, group: str, positions: Sequence[Position]
+    shell: Shell, route: TopicRoute, group: str, positions: Sequence[Position], load: Load | None = None
 ) -> dict[Position, EventInfo]:
     """Return the last "failed" event of each job, if the history has one and can be read in time."""
     failures: dict[Position, EventInfo] = {}
@@ -38,5 +39,7 @@ async def last_failures(
                 for event in trace.events:
                     if event.kind == "failed" and event.group == group:
                         failures[partition, trace.offset] = event
+                if load is not None and (failure := failures.get((partition, trace.offset))):
+                    load.add(len(failure.text) + len(failure.traceback), items=0)
             del offsets[: len(reply.traces)]
     return failures

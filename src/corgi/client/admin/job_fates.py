@@ -9,6 +9,7 @@ from enum import Enum, auto
 from corgi.base import end_notices
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.trace_records import NOTED_ENDINGS
 from corgi.client.admin.job_search import TASK_ID
 from corgi.client.admin.jobs import Jobs, parse_job_id
 from corgi.client.core.routing import TopicRoute
@@ -151,6 +152,8 @@ def _fate_after(events: Iterable[EventInfo]) -> Fate:
             fate = Fate.UNFINISHED
         elif fate is Fate.UNFINISHED and event.kind == "done":
             fate = Fate.PROCEEDED
+        elif event.noted and event.kind in NOTED_ENDINGS.values():
+            continue  # an acknowledgement belongs to it
         elif fate is Fate.UNFINISHED and event.kind in _ENDING_EVENTS:
             fate = Fate.ENDED
     return fate

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 
@@ -13,6 +14,7 @@ from corgi.base.origin_headers import SEND_ID
 from corgi.client.admin.topics import Topics
 from corgi.client.messages import Message
 from corgi.client.trace.finder import Finder, requests_for
+from corgi.client.trace.model import MessageTrace
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -56,16 +58,19 @@ async def ids_with_header(shell: Shell, topic: str, name: str, text: str, since:
     """
     traces = Traces(shell)
     value = text.encode(errors="backslashreplace")
-    found = await traces.timers(topic, header=(name, value), since=since)
-    found = [trace for trace in found if trace.events[-1].kind == "scheduled"]
+
+    def ids_of(found: Iterable[MessageTrace]) -> list[str]:
+        exact = [trace for trace in found if trace.message.header(name) == value]  # the nodes also match a part
+        return [trace.timer or f"{topic}/{trace.message.partition}@{trace.message.offset}" for trace in exact]
+
+    timers = await traces.timers(topic, header=(name, value), since=since)
+    ids = ids_of([trace for trace in timers if trace.events[-1].kind == "scheduled"])
     after = None
     while True:
         page = await traces.page(
             topic, key=None, header=(name, value), since=since, until=None, after=after, limit=FOUND_MAX
         )
-        found += page.items
+        ids += ids_of(page.items)
         after = page.next
         if after is None:
-            break
-    exact = [trace for trace in found if trace.message.header(name) == value]  # the nodes also match a part
-    return [trace.timer or f"{topic}/{trace.message.partition}@{trace.message.offset}" for trace in exact]
+            return ids

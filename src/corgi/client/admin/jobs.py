@@ -26,11 +26,12 @@ from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.pages import Page, cursor_of, numbers_in
+from corgi.client.pages import Load, Page, PageBudget, cursor_of, numbers_in, size_of
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
 from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import current_query, known_address
 from corgi.client.results.snapshots import submitted_id
+from corgi.client.trace.finder import bounded
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of
@@ -44,12 +45,11 @@ from corgi.wire.trace_bounds import TRACED_MAX
 from corgi.wire.transaction_messages import ListTransactions, ListTransactionsReply
 
 T = TypeVar("T")
-JobState = Literal["ready", "running", "retrying", "delayed"]
-WaitingState = Literal["retrying", "delayed"]
+JobState = Literal["ready", "running", "retrying", "waiting", "delayed"]
+WaitingState = Literal["retrying", "waiting", "delayed"]
 
 CONTINUATIONS_MAX = 10  # of one page, within partitions; each examines a bounded number of jobs
 FETCH_BYTES = 65_536
-TIMERS_AT_ONCE = 8  # whose messages are read
 CHASES_MAX = 5  # searches for a task whose job ends or is published before it can be steered
 REPORTED_S = 0.3  # within which a leader hears of a job that runs after its acknowledgement
 NAMES_S = 2.0  # to look up the names of the transactions that hold jobs back
@@ -63,16 +63,15 @@ class Job(msgspec.Struct, frozen=True):
 
     Attributes:
         id: For `cancel` and `run_now`: `topic/partition@offset`, or the ID of a delayed job's timer.
-        state: "ready", "running", "retrying" or "delayed".
+        state: "ready", "running", "retrying", "waiting" or "delayed". It is waiting while it is postponed.
         message: The message. That of a delayed job has the offset -1.
         attempts: The number of failed attempts.
-        due_ms: When its delay, its backoff or its timed lease ends, in milliseconds since 1970, or 0.
+        due_ms: When its delay, wait, backoff or timed lease ends, in milliseconds since 1970, or 0.
         worker: The consumer that runs it or has prefetched it, or "".
         running_ms: How long it has run. None unless it is running, and for a timed lease from an earlier leader.
         cancelled: It was cancelled or purged, and is still running.
         error: The error of its last failed attempt, or "" if it has none or the history no longer has it.
         traceback: The traceback of that attempt, or "".
-        postponed: Its handler has postponed it, and it has not failed since.
         held_by: The name of the open transaction that it waits for, or "". If the caller may not see that name, it is
             "producer" and the producer's ID.
     """
@@ -87,7 +86,6 @@ class Job(msgspec.Struct, frozen=True):
     cancelled: bool = False
     error: str = ""
     traceback: str = ""
-    postponed: bool = False
     held_by: str = ""
 
     @property
@@ -145,8 +143,8 @@ class Jobs:
         Args:
             topic: The topic.
             group: The consumer group.
-            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet. With
-                `task_id`, None means any state.
+            state: "ready", "running", "retrying", "waiting" or "delayed". A prefetched job is not running yet.
+                With `task_id`, None means any state.
             after: The `next` of the previous page.
             limit: The maximum number of jobs, up to 1,000.
             task_id: Only the jobs of the task with this ID. The nodes search the topic, and the result is one page.
@@ -172,6 +170,8 @@ class Jobs:
     ) -> Page[FinishedJob]:
         """Return a page of the finished jobs whose messages are still stored, the latest published first.
 
+        A job that was retried as a new message, by its framework or from its dead letter, is listed only as that one.
+
         The order holds within each set of 32 partitions. A page examines a bounded number of jobs, so it may be short
         or empty although `next` is set. For the `results_group` of a topic, the nodes skip the jobs in other states,
         a million at a time. Otherwise a page examines at most ten times `limit` jobs.
@@ -191,19 +191,26 @@ class Jobs:
     async def _page(self, topic: str, group: str, state: JobState, after: str | None, limit: int) -> Page[Job]:
         route, group = await self._route(topic), group_name(group)
         if state == "delayed":
-            page = await self._delayed(topic, after, limit)
-            return replace(page, items=await self._with_failures(route, group, page.items))
+            return (await PageBudget().fit(limit, partial(self._delayed, route, group, after)))[1]
         partition, first = (0, 0) if after is None else numbers_in(after, 2)
         found: builtins.list[tuple[int, s.JobInfo]] = []
         continuations = 0
         while partition < route.partitions and len(found) < limit and continuations < CONTINUATIONS_MAX:
-            request = s.ListJobs(route.topic, partition, group, state, Offset(first), limit - len(found))
+            listed = "retrying" if state == "waiting" else state
+            request = s.ListJobs(route.topic, partition, group, listed, Offset(first), limit - len(found), state)
             reply = await self._list(route, request)
-            found += [(partition, info) for info in reply.jobs]
+            found += [(partition, info) for info in reply.jobs if job_state_of(listed, info) == state]
             partition, first = (partition + 1, 0) if reply.resume < 0 else (partition, reply.resume)
             continuations += reply.resume >= 0
-        following = cursor_of(partition, first) if partition < route.partitions else None
-        return Page(await self._with_failures(route, group, await self._with_messages(route, state, found)), following)
+
+        async def read(count: int, load: Load) -> builtins.list[Job]:
+            jobs = await self._with_messages(route, state, found[:count], load)
+            return await self._with_failures(route, group, jobs, load)
+
+        count, jobs = await PageBudget().fit(len(found), read)
+        if count < len(found):
+            partition, first = found[count][0], found[count][1].offset
+        return Page(jobs, cursor_of(partition, first) if partition < route.partitions else None)
 
     async def _list(self, route: TopicRoute, request: s.ListJobs) -> s.ListJobsReply:
         """List the jobs of one partition, and wait if its new leader awaits the workers of the previous one.
@@ -217,7 +224,7 @@ class Jobs:
             return error if error is not None and error.retryable and error.code != "unsettled" else None
 
         async def use(partition: int) -> None:
-            probe = replace(request, partition=partition, state="ready", limit=1)
+            probe = replace(request, partition=partition, state="ready", limit=1, exact="")
             with suppress(CorgiError):
                 await ask(self._shell, probe, group=int(route.groups[partition]), judge=retried_error)
 
@@ -338,12 +345,12 @@ class Jobs:
 
     @write_call
     async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
-        """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
+        """Like `run_now`, for all jobs of a topic that are retrying, waiting or delayed.
 
         Args:
             topic: The topic.
             group: The consumer group. Delayed jobs are published for all groups.
-            state: Only the "retrying" or only the "delayed" jobs. By default, both.
+            state: Only the "retrying", the "waiting" or the "delayed" jobs. By default, all three.
 
         Returns:
             The number of jobs whose wait has ended. It may be too low if a leader changed meanwhile.
@@ -352,11 +359,11 @@ class Jobs:
             _check_state(state, get_args(WaitingState))
         route, group, count = await self._route(topic), group_name(group), 0
         await check_group(self._shell, route, group)
-        if state != "retrying":
+        if state in (None, "delayed"):
             count += await fire_all_timers(self._shell, route, group if state is None else "")
         if state != "delayed":
-            counts = await gather_writes([self._expedite(route, one, group) for one in range(route.partitions)])
-            count += sum(counts)
+            writes = [self._expedite(route, one, group, state or "") for one in range(route.partitions)]
+            count += sum(await gather_writes(writes))
         return count
 
     async def _steer_task(
@@ -405,16 +412,16 @@ class Jobs:
                 return count
             request = replace(request, before=reply.before, first=reply.first, after=reply.after)
 
-    async def _expedite(self, route: TopicRoute, partition: int, group: str) -> int:
+    async def _expedite(self, route: TopicRoute, partition: int, group: str, state: str) -> int:
         count, first, home = 0, Offset(0), int(route.groups[partition])
         while first >= 0:
-            request = s.ExpediteJobs(route.topic, partition, group, first, onward=True, by=self._by())
+            request = s.ExpediteJobs(route.topic, partition, group, first, onward=True, by=self._by(), exact=state)
             reply = await ask_for(self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S)
             count, first = count + reply.count, reply.resume
         return count
 
     async def _with_messages(
-        self, route: TopicRoute, state: JobState, found: Sequence[tuple[int, s.JobInfo]]
+        self, route: TopicRoute, state: JobState, found: Sequence[tuple[int, s.JobInfo]], load: Load | None = None
     ) -> builtins.list[Job]:
         """Fetch the jobs' messages. A job whose message was deleted is listed only while it runs."""
         messages = await fetch_each(
@@ -424,6 +431,7 @@ class Jobs:
             bytes_max=FETCH_BYTES,
             wait_ms=0,
             committed=False,
+            load=load,
         )
         holders = await self._transaction_names({info.held_by for _, info in found if info.held_by >= 0})
         jobs = []
@@ -431,9 +439,9 @@ class Jobs:
             message = messages[partition, info.offset]
             if message is not None or state == "running":
                 job = Job(
-                    f"{route.name}/{partition}@{info.offset}", state,
+                    f"{route.name}/{partition}@{info.offset}", job_state_of(state, info),
                     message or Message(route.name, partition, info.offset), info.attempts, info.due_ms, info.worker,
-                    None if info.running_ms < 0 else info.running_ms, info.settled, postponed=info.postponed,
+                    None if info.running_ms < 0 else info.running_ms, info.settled,
                     held_by=holders.get(info.held_by, ""),
                 )  # fmt: skip
                 jobs.append(job)
@@ -447,32 +455,31 @@ class Jobs:
                 names |= {one.producer_id: one.name for one in reply.transactions if one.producer_id in producers}
         return names
 
-    async def _with_failures(self, route: TopicRoute, group: str, jobs: Sequence[Job]) -> builtins.list[Job]:
+    async def _with_failures(
+        self, route: TopicRoute, group: str, jobs: Sequence[Job], load: Load | None = None
+    ) -> builtins.list[Job]:
         failed = [(job.message.partition, job.message.offset) for job in jobs if job.attempts]
-        failures = await last_failures(self._shell, route, group, failed)
+        failures = await last_failures(self._shell, route, group, failed, load)
         retried = {job.id: position for job in jobs if (position := _retried_position(job)) is not None}
         with suppress(CorgiError):  # any publisher can set that header
-            failures |= await last_failures(self._shell, route, group, [*set(retried.values())])
+            failures |= await last_failures(self._shell, route, group, [*set(retried.values())], load)
         described = []
         for job in jobs:
             event = failures.get(retried.get(job.id, (job.message.partition, job.message.offset)))
             described.append(job if event is None else replace(job, error=event.text, traceback=event.traceback))
         return described
 
-    async def _delayed(self, topic: str, after: str | None, limit: int) -> Page[Job]:
-        page = await Timers(self._shell).page(topic, after=after, limit=limit)
-        slots = asyncio.Semaphore(TIMERS_AT_ONCE)
+    async def _delayed(self, route: TopicRoute, group: str, after: str | None, limit: int, load: Load) -> Page[Job]:
+        page = await Timers(self._shell).page(route.name, after=after, limit=limit)
 
         async def job_of(timer: Timer) -> Job:
-            async with slots:
-                traces = await Traces(self._shell).find(
-                    topic, at=None, key=None, header=None, timer=timer.id, since="1h", until=None, limit=1,
-                    include_deleted=False, include_timers=True,
-                )  # fmt: skip
-            message: Message[bytes] = traces[0].message if traces else Message(topic, timer.partition)
+            traces = await Traces(self._shell).find(route.name, timer=timer.id, limit=1)
+            message: Message[bytes] = traces[0].message if traces else Message(route.name, timer.partition)
+            load.add(size_of(message))
             return Job(timer.id, "delayed", message, due_ms=timer.due)
 
-        return Page(await asyncio.gather(*map(job_of, page.items)), page.next, page.total)
+        jobs = await bounded(map(job_of, page.items))
+        return Page(await self._with_failures(route, group, jobs, load), page.next, page.total)
 
     async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes, int]:
         """Return a job's topic, its partition, its offset or the id of its timer, and ``JobQuery.timer_offset``."""
@@ -501,6 +508,13 @@ class Jobs:
         return self._shell.process_name[:NAME_CHARS_MAX]
 
 
+def job_state_of(listed: JobState, info: s.JobInfo) -> JobState:
+    """Return the state of a job that a node has listed as `listed`."""
+    if listed == "running" or not info.postponed:
+        return listed
+    return "waiting" if info.due_ms else "ready"
+
+
 def parse_job_id(id_: object) -> tuple[str, int, Offset | bytes]:
     """Return a job's topic, its partition, and its offset or the id of its timer. Raises "invalid-argument"."""
     if stored := _STORED_JOB.fullmatch(str(id_)):
@@ -518,6 +532,7 @@ async def job_by_id(
     """Return a job unless it has ended. Raises "timer-over" for a delayed job that was just published.
 
     A stored job is looked for in `states`, whose default order also finds one that changes its state meanwhile.
+    Here "retrying" includes the postponed jobs.
     """
     route, partition, place, _ = await jobs._locate(id_)
     if isinstance(place, bytes):

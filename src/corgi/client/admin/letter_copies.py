@@ -4,11 +4,15 @@ A copy for the topic's ``results_group`` continues its submitted job: it keeps t
 results topic records its offset. Any other copy is a new message. Only a retried request keeps its expiry time.
 
 Invariant: a letter is resolved only after that record is stored, so a repeated call completes an interrupted one.
+The originals' traces then say that they are continued.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import batched, groupby
+from operator import itemgetter
 
 from corgi.base import dead_letters as letters
 from corgi.base import job_results
@@ -16,15 +20,20 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of, retry_check
 from corgi.base.records import Header, RecordFields, encode_batch
+from corgi.base.trace_records import CONTINUED, FAILURES_MAX, FailedAttempt
 from corgi.client.arguments import OwnHeaders
 from corgi.client.consume.dead_letters import publish_batch
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import bookkeeping
 from corgi.wire.messages import TopicInfo
 from corgi.wire.outcome_messages import ContinueJob, ContinueJobReply
+from corgi.wire.trace_bounds import NAME_CHARACTERS_MAX
+from corgi.wire.trace_messages import RecordTrace, RecordTraceReply
 
+_COPIED = "its dead letter was published again"
 _NOT_REPLAYED = letters.OWN | job_results.IDENTITY | {EXPIRES_AT}
 _NOT_IN_RETRIED_REQUESTS = _NOT_REPLAYED - {EXPIRES_AT, job_results.REQUEST}
 
@@ -93,6 +102,21 @@ class LetterCopies:
         except CorgiError as error:
             if error.code != "unknown-topic":  # without a results topic, a job has no state
                 raise
+
+
+async def note_continued(shell: Shell, route: TopicRoute, group: str, places: Iterable[tuple[int, int]]) -> None:
+    """Add to the traces of dead jobs that copies continue them. A failure is ignored, as for every such note."""
+
+    async def note(partition: int, offsets: Sequence[int]) -> None:
+        notes = tuple([FailedAttempt(offset, 0, _COPIED, CONTINUED) for offset in offsets])
+        by = shell.process_name[:NAME_CHARACTERS_MAX]
+        request = RecordTrace(shell.token(), group, by, route.topic, partition, notes)
+        with bookkeeping(), suppress(CorgiError):
+            await ask_for(shell, request, RecordTraceReply, group=int(route.groups[partition]))
+
+    for partition, some in groupby(sorted(places), itemgetter(0)):
+        for offsets in batched([offset for _, offset in some], FAILURES_MAX, strict=False):
+            await note(partition, offsets)
 
 
 def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:

@@ -39,14 +39,14 @@ class QueueStats(msgspec.Struct, frozen=True):
     """The messages of a topic with queues, as one consumer group sees them.
 
     Attributes:
-        ready: Messages that wait for their first attempt, also behind others of their key, a pause or a limit.
+        ready: Messages that are due and have not failed, also behind others of their key, a pause or a limit.
         running: Messages in flight, including those that workers have prefetched, unless they are suspects.
-        retrying: Messages that wait for redelivery after a failure, a postponement or the death of their consumer.
+        retrying: Messages that wait for redelivery after a failure or the death of their consumer.
         delayed: The topic's pending timers.
         dead: Dead letters that have not been retried, replayed or dropped. With a `redrive_topic`, all unsettled
             messages of that topic, or 0 if the user may not see it.
         paused: Whether the whole group is paused.
-        postponed: The retrying messages that their handlers have postponed. The others are failing.
+        waiting: Messages that their handlers have postponed, and that are not due yet, such as suspended flows.
     """
 
     ready: int
@@ -55,12 +55,12 @@ class QueueStats(msgspec.Struct, frozen=True):
     delayed: int
     dead: int
     paused: bool
-    postponed: int = 0
+    waiting: int = 0
 
     @property
-    def failing(self) -> int:
-        """The retrying messages whose last attempt has failed."""
-        return self.retrying - self.postponed
+    def unsettled(self) -> int:
+        """The messages that are ready, running, retrying or waiting."""
+        return self.ready + self.running + self.retrying + self.waiting
 
 
 class QueueLimits(TypedDict, total=False):
@@ -161,13 +161,13 @@ class GroupQueues:
         """Return the statistics without the dead letters."""
         counts = await self._count(paused_keys=False)
         return QueueStats(
-            sum(one.ready for one in counts),
+            sum(one.ready + one.due for one in counts),
             sum(one.running for one in counts),
-            sum(one.retrying for one in counts),
+            sum(one.retrying - one.postponed for one in counts),
             sum(counts[partition].delayed for partition in self._one_per_paxos_group),
             0,
             any(one.controls is not None and one.controls.paused for one in counts),
-            sum(one.postponed for one in counts),
+            sum(one.postponed - one.due for one in counts),
         )
 
     async def controls(self) -> QueueControls:
@@ -233,8 +233,7 @@ class GroupQueues:
     async def _count_dead(self) -> int | None:
         try:
             if (route := await redrive_route(self._shell, self._route.name, self._group)) is not None:
-                counts = await GroupQueues(self._shell, self._group, route).counts()
-                return counts.ready + counts.running + counts.retrying
+                return (await GroupQueues(self._shell, self._group, route).counts()).unsettled
         except CorgiError as error:
             if error.code != "permission-denied":  # consumers need no right to a redrive topic
                 raise

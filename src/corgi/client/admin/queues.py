@@ -29,7 +29,7 @@ from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, to
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.pages import Page, bad_cursor
+from corgi.client.pages import Load, Page, PageBudget, bad_cursor
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
@@ -205,7 +205,7 @@ class Queues:
         return QueueDescription(name, partition, 0, 0, 0, 0, "")
 
     async def peek(self, topic: str, key: str | bytes, *, group: str, limit: int = 10) -> Sequence[Message[bytes]]:
-        """Return the next messages of a queue without consuming them.
+        """Return the next messages of a queue without consuming them, up to about 4 MiB.
 
         Args:
             topic: The topic.
@@ -218,7 +218,7 @@ class Queues:
         stored: Sequence[Message[bytes]] = ()
         for factor in LOOKUP_FACTORS:
             reply = await self._find(route, partition, group, min(factor * limit, FOUND_MAX), name)
-            messages = await self._messages(route, [(partition, at) for info in reply.found for at in info.offsets])
+            messages = await self._first_messages(route, [(partition, at) for one in reply.found for at in one.offsets])
             stored = [message for message in messages if message is not None]
             if len(stored) >= min(limit, len(messages)):
                 break
@@ -427,14 +427,18 @@ class Queues:
         between(limit, "limit", 1, FOUND_MAX)
         if (start := _CURSOR.fullmatch(str(after or "0-"))) is None:
             raise bad_cursor(after)
-        route = await self._route(topic)
-        attempts = 0
-        while True:
-            attempts += 1
-            found, following = await self._find_page(route, group, int(start[1]), bytes.fromhex(start[2]), limit)
-            described = await self._describe_all(route, found)
-            if len(described) == len(found) or attempts == LIST_ATTEMPTS:
-                return Page([*described], following)
+        route, partition, position = await self._route(topic), int(start[1]), bytes.fromhex(start[2])
+
+        async def read(count: int, load: Load) -> Page[QueueDescription]:
+            attempts = 0
+            while True:
+                attempts += 1
+                found, following = await self._find_page(route, group, partition, position, count)
+                described = await self._describe_all(route, found, load)
+                if len(described) == len(found) or attempts == LIST_ATTEMPTS:
+                    return Page([*described], following)
+
+        return (await PageBudget().fit(limit, read))[1]
 
     async def _find_page(
         self, route: TopicRoute, group: str, partition: int, position: bytes, limit: int
@@ -451,9 +455,9 @@ class Queues:
         return found, f"{partition}-{position.hex()}" if partition < route.partitions else None
 
     async def _describe_all(
-        self, route: TopicRoute, found: Sequence[tuple[QueueInfo, int]]
+        self, route: TopicRoute, found: Sequence[tuple[QueueInfo, int]], load: Load | None = None
     ) -> tuple[QueueDescription, ...]:
-        firsts = await self._messages(route, [(partition, info.first) for info, partition in found])
+        firsts = await self._messages(route, [(partition, info.first) for info, partition in found], load, 0)
         return tuple([_described(info, first) for (info, _), first in zip(found, firsts, strict=True) if first])
 
     async def _route(self, topic: str) -> TopicRoute:
@@ -502,7 +506,20 @@ class Queues:
         )
         return await ask_for(self._shell, message, FindQueuesReply, group=int(route.groups[partition]))
 
-    async def _messages(self, route: TopicRoute, wanted: Sequence[tuple[int, int]]) -> Sequence[Message[bytes] | None]:
+    async def _first_messages(
+        self, route: TopicRoute, wanted: Sequence[tuple[int, int]]
+    ) -> Sequence[Message[bytes] | None]:
+        """Like ``_messages``, for as many as fit into a page."""
+        fitted = await PageBudget().fit(len(wanted), lambda count, load: self._messages(route, wanted[:count], load))
+        return fitted[1]
+
+    async def _messages(
+        self,
+        route: TopicRoute,
+        wanted: Sequence[tuple[int, int]],
+        load: Load | None = None,
+        value_bytes_max: int | None = None,
+    ) -> Sequence[Message[bytes] | None]:
         """Fetch messages by (partition, offset), each batch once. A message that has been deleted is None."""
         found = await fetch_each(
             self._shell,
@@ -510,6 +527,8 @@ class Queues:
             wanted,
             bytes_max=ONE_BATCH,
             committed=False,
+            load=load,
+            value_bytes_max=value_bytes_max,
         )
         return [found[place] for place in wanted]
 

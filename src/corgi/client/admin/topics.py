@@ -36,6 +36,7 @@ from corgi.client.arguments import (
     topic_name,
 )
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
+from corgi.client.pages import PAGE_BYTES, Load
 from corgi.client.transport.dedup_ids import free_id, partition_of_id
 from corgi.client.transport.fetching import FetchTarget, fetch, fetch_each
 from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
@@ -354,9 +355,20 @@ class Topics:
         Raises:
             CorgiError: "unknown-topic" or "unknown-partition".
         """
+        return await self._read(topic, places)
+
+    async def _read(
+        self,
+        topic: str | TopicDescription,
+        places: Iterable[tuple[int, int]],
+        load: Load | None = None,
+        value_bytes_max: int | None = None,
+    ) -> _Messages:
         target_of = partial(_target, await self._description_of(topic))
         checked = [(partition, between(offset, "offset", 0, OFFSET_MAX)) for partition, offset in places]
-        found = await fetch_each(self._shell, target_of, checked, bytes_max=READ_BYTES, wait_ms=0)
+        found = await fetch_each(
+            self._shell, target_of, checked, bytes_max=READ_BYTES, wait_ms=0, load=load, value_bytes_max=value_bytes_max
+        )
         return [message for message in found.values() if message is not None]
 
     @write_call
@@ -628,6 +640,11 @@ def _offsets_error(answer: WireMessage) -> CorgiError | None:
 def history_of(topics: Topics) -> str:
     """Return the id of the cluster's history, as of the last ``describe``. Pass `mq.topics`."""
     return topics._shell.core.routing.history
+
+
+async def read_previews(topics: Topics, topic: str | TopicDescription, places: Sequence[tuple[int, int]]) -> _Messages:
+    """Like `mq.topics.read`, but cut the values so that all fit into a page. Pass `mq.topics`."""
+    return await topics._read(topic, places, value_bytes_max=PAGE_BYTES // max(len(places), 1))
 
 
 def feature_level(topics: Topics) -> int:

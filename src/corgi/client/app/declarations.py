@@ -259,7 +259,7 @@ def _described(schedule: Schedule) -> str:
 
 async def _left_behind(mq: Corgi, topic: str) -> list[Difference]:
     stats = await mq.queues.stats(topic, group=GROUP)
-    unfinished = stats.ready + stats.running + stats.retrying + stats.delayed
+    unfinished = stats.unsettled + stats.delayed
     stored = f"unfinished jobs: {unfinished}, dead letters: {stats.dead}"
     schedules = map(_left_schedule, await mq.schedules.list(topic))
     return [Difference(topic, "topic", "left", stored, "", f"corgi topic delete {topic}"), *schedules]

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED, FailedAttempt, error_text
@@ -36,13 +37,12 @@ class _Report(NamedTuple):
     attempt: int
     error: str
     retry_in_s: float | None
-    dead: bool
+    outcome: int
 
     def as_of(self, now: float) -> FailedAttempt:
-        outcome = DEAD if self.dead else DROPPED if self.retry_in_s is None else RETRIED
         retry_ms = int(min((self.retry_in_s or 0) * 1000, DURATION_MS_MAX))
         age_ms = int((now - self.failed_at) * 1000)
-        return FailedAttempt(self.offset, self.attempt, self.error, outcome, retry_ms, age_ms)
+        return FailedAttempt(self.offset, self.attempt, self.error, self.outcome, retry_ms, age_ms)
 
 
 class FailureReporter:
@@ -60,6 +60,15 @@ class FailureReporter:
         self, message: Message[Any], attempt: int, error: str, retry_in_s: float | None, *, dead: bool = False
     ) -> None:
         """Report that an attempt to handle ``message`` failed. ``retry_in_s`` is None if there will be no retry."""
+        outcome = DEAD if dead else DROPPED if retry_in_s is None else RETRIED
+        self._add(message, attempt, error, retry_in_s, outcome)
+
+    def ended(self, message: Message[Any], outcome: int, text: str) -> None:
+        """Report one of the ``NOTED_ENDINGS``."""
+        if self._shell.core.routing.level >= levels.NOTED_ENDINGS:  # an earlier node would refuse the whole batch
+            self._add(message, 0, text, None, outcome)
+
+    def _add(self, message: Message[Any], attempt: int, error: str, retry_in_s: float | None, outcome: int) -> None:
         now = self._shell.loop.time()
         route = self._shell.core.routing.topics.get(message.topic)
         known = route is not None and message.partition < route.partitions
@@ -70,7 +79,7 @@ class FailureReporter:
         if partition not in self._queues:
             self._queues[partition] = []
             self._shell.before_end(partial(self._send, partition))
-        self._queues[partition].append(_Report(now, message.offset, attempt, error_text(error), retry_in_s, dead))
+        self._queues[partition].append(_Report(now, message.offset, attempt, error_text(error), retry_in_s, outcome))
         self._buffered += 1
 
     async def close(self) -> None:

@@ -180,6 +180,10 @@ class FailureHandler:
             self._reporter.failed(message, message.attempt, reason, None)
             then(None)
 
+    def record_ending(self, message: Delivered[Any], outcome: int, text: str) -> None:
+        """Record one of the ``NOTED_ENDINGS`` without settling the message."""
+        self._reporter.ended(message, outcome, text)
+
     def commit_refused(self) -> None:
         """Publish copies separately for a while, because the cluster has refused a commit that contained one."""
         self._separate_until = self._shell.loop.time() + SEPARATE_S

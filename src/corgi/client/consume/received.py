@@ -264,6 +264,12 @@ def dead_letter_other(message: Received[Any], other: Message[bytes], reason: str
     return settlement
 
 
+def record_ending(message: Received[Any], outcome: int, text: str) -> Settlement:
+    """Add to a message's trace how its job has really ended, as one of ``trace_records.NOTED_ENDINGS``."""
+    settlement: Settlement = message._held().record_ending(outcome, text)
+    return settlement
+
+
 def finish_running(message: Received[Any]) -> None:
     """Reverse `keep_running`, if that was called. Any thread may call this."""
     message._held().finish()

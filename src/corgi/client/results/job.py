@@ -46,9 +46,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The state of a submitted job.
 
     Attributes:
-        state: "delayed", "ready", "running" or "retrying" until the job ends. Then "succeeded", "dead", "cancelled",
-            "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A name, or a job
-            from an outbox, is "unknown" while the cluster has no record of it.
+        state: "delayed", "ready", "running", "retrying" or "waiting" until the job ends. Then "succeeded", "dead",
+            "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A name,
+            or a job from an outbox, is "unknown" while the cluster has no record of it.
         error: The error of a dead job, or a further explanation of another ending, or "".
         progress: The value of its handler's last call of `message.progress`, or None.
         steps: The steps of a function's job, with its children. While it waits for one, its state is "waiting".
@@ -284,4 +284,4 @@ def _status_of(report: JobReport, progress: object) -> JobStatus:
             progress = msgspec.json.decode(report.progress)
         except (msgspec.DecodeError, RecursionError) as error:
             raise CorgiError("codec", f"the job's progress is not JSON: {error}") from error
-    return JobStatus(cast("State", report.state), report.error, progress)
+    return JobStatus(cast("State", report.exact or report.state), report.error, progress)

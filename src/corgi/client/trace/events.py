@@ -12,7 +12,7 @@ from typing import Literal, cast, get_args
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.settlements import Cause, Verdict, retry_kind, settled_kind, shown_name
-from corgi.base.trace_records import DEAD, FailedAttempt
+from corgi.base.trace_records import DEAD, NOTED_ENDINGS, FailedAttempt
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, topic_name
 from corgi.client.messages import Message
@@ -127,6 +127,9 @@ def _failure_events(
         time, group = record.timestamp - failure.age_ms, record.key.group
         if failure.outcome == DEAD:
             yield failure.offset, TraceEvent(time, "dead", group, by, text=failure.error)
+        elif failure.outcome in NOTED_ENDINGS:
+            kind = cast("Kind", NOTED_ENDINGS[failure.outcome])
+            yield failure.offset, TraceEvent(time, kind, group, by, text=failure.error)
         else:
             again = time + failure.retry_ms if failure.retry_ms else 0
             yield failure.offset, TraceEvent(time, "failed", group, by, failure.attempt, failure.error, again)

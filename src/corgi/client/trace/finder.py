@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, as_bytes, milliseconds, seconds
 from corgi.client.core.routing import TopicRoute
-from corgi.client.pages import bad_cursor, cursor_of, numbers_in
+from corgi.client.pages import Load, PageBudget, bad_cursor, cursor_of, numbers_in
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import WireMessage
@@ -93,6 +93,15 @@ class Finder:
             if self._needs_request(hit.partition):
                 unread_ms = max(unread_ms, self._reached_ms[hit.partition])
         return taken
+
+    async def read(
+        self, hits: list[Hit], budget: PageBudget, read: Callable[[list[Hit], Load], Awaitable[list[T]]]
+    ) -> list[T]:
+        """Read the first of the hits that were just taken, as far as they fit. The search continues with the others."""
+        count, items = await budget.fit(len(hits), lambda count, load: read(hits[:count], load))
+        for hit in reversed(hits[count:]):
+            self._hits[hit.partition].appendleft(hit)
+        return items
 
     def _needs_request(self, partition: int) -> bool:
         return not self._hits[partition] and self._below[partition] != 0

@@ -12,7 +12,7 @@ from corgi.base.limits import KIB
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, as_bytes, between
 from corgi.client.messages import Message, TopicDescription
-from corgi.client.pages import Page, bad_cursor, numbers_in
+from corgi.client.pages import Load, Page, PageBudget, bad_cursor, numbers_in
 from corgi.client.trace.finder import Finder, Hit, check_partition, requests_for
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -56,15 +56,20 @@ async def search(
     }
     finder = Finder(shell, route, [one for one in requests if one.partition in stored], position, PARTITIONS_AT_ONCE)
     sieve = _TextSieve(topics, described, part, span)
-    hits: list[Hit] = []
+    messages: list[Message[bytes]] = []
+    budget = PageBudget()
     deadline = shell.loop.time() + STEP_S
+
+    async def read(hits: list[Hit], load: Load) -> list[Message[bytes]]:
+        return list(await topics._read(described, [hit[1:] for hit in hits], load))
+
     while True:
-        wanted = limit - len(hits)
-        hits += await (finder.take(wanted, sieve.span, sieve.sift) if part else finder.take(wanted))
+        wanted = limit - len(messages)
+        hits = await (finder.take(wanted, sieve.span, sieve.sift) if part else finder.take(wanted))
         sieve.resize()
-        if len(hits) == limit or not finder.positions or shell.loop.time() >= deadline:
+        messages += await finder.read(hits, budget, read)
+        if len(messages) == limit or budget.is_full or not finder.positions or shell.loop.time() >= deadline:
             break
-    messages = await topics.read(described, [hit[1:] for hit in hits])
     total = sum(map(len, stored.values()))
     left = sum(len(stored[n][: None if at < 0 else max(at - stored[n].start, 0)]) for n, at in finder.positions.items())
     return Page(messages, f"{sieve.span}-{finder.cursor}" if left else None, total, total - left)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import partial
 from typing import cast
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from corgi.base.job_results import FIRST_OFFSET, TOKEN, offset_in, token_of
 from corgi.client.arguments import OFFSET_MAX, Duration, between, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.pages import Page
+from corgi.client.pages import Load, Page, PageBudget, size_of
 from corgi.client.publish.timers import timer_id, timer_parts
 from corgi.client.results.ids import JobAddress, is_submitted, parse_id
 from corgi.client.results.job import known_address
@@ -25,6 +26,7 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.trace_bounds import FOUND_MAX, TRACED_MAX
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply, TraceInfo, TraceMessages, TraceMessagesReply
 
+_EVENT_BYTES = 64  # that an event counts for in a page, besides its text
 _EVER = datetime.fromtimestamp(0, UTC)
 
 
@@ -64,9 +66,7 @@ class Traces:
         if timer is not None:
             return await self._timer(route, timer, limit)
         requests = self._requests(route, key, header, since, until)
-        traces = await self._traces_of(
-            route, sorted((await self._newest(route, requests, parse_cursor(None), limit)).items)
-        )
+        traces = await self._traces_of(route, sorted(await self._newest(route, requests, limit)))
         if include_timers:
             found = await bounded(self._timers(route, replace(one, limit=limit, timers=True)) for one in requests)
             timers = [trace for some in found for trace in some]
@@ -94,8 +94,12 @@ class Traces:
         """See ``Corgi.trace_page``."""
         between(limit, "limit", 1, FOUND_MAX)
         position, route = parse_cursor(after), await route_of(self._shell, topic_name(topic))
-        hits = await self._newest(route, self._requests(route, key, header, since, until), position, limit)
-        return Page(await self._traces_of(route, hits.items), hits.next)
+        requests = self._requests(route, key, header, since, until)
+        finder, budget = Finder(self._shell, route, requests, position, route.partitions), PageBudget()
+        traces: list[MessageTrace] = []
+        while len(traces) < limit and finder.positions and not budget.is_full:
+            traces += await finder.read(await finder.take(limit - len(traces)), budget, partial(self._traces_of, route))
+        return Page(traces, finder.cursor)
 
     def _requests(
         self,
@@ -108,12 +112,12 @@ class Traces:
         requests = requests_for(self._shell, route, key, header, since, until)
         return requests if requests[0].key is None else [requests[route.keyed[requests[0].key]]]
 
-    async def _newest(self, route: TopicRoute, requests: list[FindMessages], after: list[int], limit: int) -> Page[Hit]:
-        finder = Finder(self._shell, route, requests, after, route.partitions)
+    async def _newest(self, route: TopicRoute, requests: list[FindMessages], limit: int) -> list[Hit]:
+        finder = Finder(self._shell, route, requests, parse_cursor(None), route.partitions)
         hits: list[Hit] = []
         while len(hits) < limit and finder.positions:
             hits += await finder.take(limit - len(hits))
-        return Page(hits, finder.cursor)
+        return hits
 
     async def _at(self, route: TopicRoute, partition: int, offset: int, *, include_deleted: bool) -> MessageTrace:
         check_partition(route, partition)
@@ -149,8 +153,7 @@ class Traces:
             return own
         # It has a result, and the leader has not looked for its offset.
         search = self._requests(route, None, (TOKEN, query.token), _EVER, None)[partition]
-        hits = await self._newest(route, [search], parse_cursor(None), 1)
-        return await self._traces_of(route, hits.items) or own
+        return await self._traces_of(route, await self._newest(route, [search], 1)) or own
 
     async def _offsets_of(self, address: JobAddress) -> set[Offset] | None:
         """Return the known offsets of a job's messages, or None if they belong to a topic that was deleted."""
@@ -174,16 +177,18 @@ class Traces:
         check_partition(route, partition)
         return await self._timers(route, FindMessages(route.topic, partition, limit, timer=name))
 
-    async def _traces_of(self, route: TopicRoute, newest: list[Hit]) -> list[MessageTrace]:
+    async def _traces_of(self, route: TopicRoute, newest: list[Hit], load: Load | None = None) -> list[MessageTrace]:
         """Return the traces of those hits that are still stored, in the same order."""
-        return [_trace(route.name, partition, info) for partition, info in await self.infos_of(route, newest)]
+        return [_trace(route.name, partition, info) for partition, info in await self.infos_of(route, newest, load)]
 
-    async def infos_of(self, route: TopicRoute, newest: list[Hit]) -> list[tuple[int, TraceInfo]]:
+    async def infos_of(
+        self, route: TopicRoute, newest: list[Hit], load: Load | None = None
+    ) -> list[tuple[int, TraceInfo]]:
         """Like ``_traces_of``, but return each partition and trace as the node has sent it."""
         offsets: dict[int, list[Offset]] = {}
         for _, partition, offset in newest:
             offsets.setdefault(partition, []).append(Offset(offset))
-        found = await bounded(self._infos(route, partition, sorted(some)) for partition, some in offsets.items())
+        found = await bounded(self._infos(route, number, sorted(some), load) for number, some in offsets.items())
         infos = {(number, info.offset): info for number, some in zip(offsets, found, strict=True) for info in some}
         ordered = [(partition, infos[partition, offset]) for _, partition, offset in newest]
         return [(partition, info) for partition, info in ordered if info.record is not None]
@@ -201,7 +206,9 @@ class Traces:
     async def _traces(self, route: TopicRoute, partition: int, offsets: list[Offset]) -> list[MessageTrace]:
         return [_trace(route.name, partition, info) for info in await self._infos(route, partition, offsets)]
 
-    async def _infos(self, route: TopicRoute, partition: int, offsets: list[Offset]) -> list[TraceInfo]:
+    async def _infos(
+        self, route: TopicRoute, partition: int, offsets: list[Offset], load: Load | None = None
+    ) -> list[TraceInfo]:
         traces: list[TraceInfo] = []
         while len(traces) < len(offsets):
             request = TraceMessages(route.topic, partition, tuple(offsets[len(traces) : len(traces) + TRACED_MAX]))
@@ -209,6 +216,10 @@ class Traces:
             if not reply.traces:
                 raise CorgiError("malformed-frame", "the node's reply has no traces")
             traces += reply.traces
+            if load is not None:
+                for info in reply.traces:
+                    texts = sum([len(event.text) + _EVENT_BYTES for event in info.events])
+                    load.add(size_of(traced_message(route.name, partition, info)) + texts)
         return traces
 
 

@@ -10,11 +10,14 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
 from corgi.client.messages import Message
+from corgi.client.pages import Load, size_of
 from corgi.client.transport.requests import ask_for_payload
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
@@ -22,6 +25,7 @@ from corgi.wire.messages import Fetch, FetchReply, WireMessage
 PIECE_BYTES = 1 * MIB
 WAIT_MS = 1_000  # how long to wait for an open transaction to end
 FETCHES_AT_ONCE = 50
+PAGE_FETCHES_AT_ONCE = 8  # each may bring a whole batch that the page has no use for
 
 
 class FetchTarget(NamedTuple):
@@ -99,16 +103,19 @@ async def fetch_each(
     bytes_max: int,
     wait_ms: int = WAIT_MS,
     committed: bool = True,
+    load: Load | None = None,
+    value_bytes_max: int | None = None,
 ) -> dict[tuple[int, int], Message[bytes] | None]:
     """Fetch messages by partition and offset, each batch once. One that is deleted or not committed is None.
 
     Without ``committed``, the caller knows them to be committed, and they may follow an open transaction.
+    The messages count towards ``load``, after their values are cut to ``value_bytes_max``.
     """
     found: dict[tuple[int, int], Message[bytes] | None] = dict.fromkeys(places)
     offsets: dict[FetchTarget, list[int]] = {}
     for partition, offset in sorted(found):
         offsets.setdefault(target_of(partition), []).append(offset)
-    slots = asyncio.Semaphore(FETCHES_AT_ONCE)
+    slots = asyncio.Semaphore(FETCHES_AT_ONCE if load is None and value_bytes_max is None else PAGE_FETCHES_AT_ONCE)
 
     async def read(target: FetchTarget) -> None:
         read_to = 0
@@ -122,11 +129,25 @@ async def fetch_each(
                 if error.code != "offset-out-of-range":
                     raise
             else:
-                found.update({place: m for m in piece.messages if (place := (m.partition, m.offset)) in found})
+                for message in [one for one in piece.messages if (one.partition, one.offset) in found]:
+                    kept = found[message.partition, message.offset] = _cut(message, value_bytes_max)
+                    if load is not None:
+                        load.add(size_of(kept))
                 read_to = piece.onward
 
-    await asyncio.gather(*map(read, offsets))
+    reads = [asyncio.ensure_future(read(target)) for target in offsets]
+    try:
+        await asyncio.gather(*reads)
+    finally:
+        for one in reads:
+            one.cancel()
     return found
+
+
+def _cut(message: Message[bytes], value_bytes_max: int | None) -> Message[bytes]:
+    if value_bytes_max is None or message.value is None:
+        return message
+    return replace(message, value=message.value[:value_bytes_max])
 
 
 def _retryable(answer: WireMessage) -> CorgiError | None:

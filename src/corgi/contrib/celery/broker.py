@@ -154,7 +154,7 @@ class Broker:
     async def length(self, mq: Corgi, queue: str) -> int:
         """Return the number of messages that wait for a worker. Raises "unknown-topic"."""
         stats = await mq.queues.stats(self.cluster.queue(queue), group=jobs.GROUP)
-        return stats.ready + stats.retrying
+        return stats.unsettled - stats.running
 
     async def purge(self, mq: Corgi, queue: str) -> int:
         """Discard the waiting and delayed messages of a queue, and return their number."""

@@ -134,8 +134,15 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
 
     methods: list[Callable[..., Any]] = [execute_using_pool, on_accepted, on_success, on_failure, on_timeout]
     methods += private.lost_process_hooks(base)
-    methods += private.termination_hooks(base, lambda request, abandoned: request.message.finish(abandoned=abandoned))
+    methods += private.termination_hooks(
+        base, lambda request, abandoned: request.message.finish(abandoned=abandoned), _revoked
+    )
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
+
+
+def _revoked(request: Any, is_expired: bool) -> None:
+    message = request.message
+    message.channel.settle(partial(lifecycle.record_discarded, message.arrival.lease, is_expired=is_expired))
 
 
 def _report(request: Any, error: BaseException, handle: Callable[[], Any], traceback: str = "") -> Any:
@@ -185,6 +192,7 @@ def _settle(request: Any, error: BaseException, traceback: str, *, held: bool, r
         is_dead = options.dead_letter_failures and not retried and not lease.cancelled
         channel.settle(partial(lease.record_failure, reason, dead_letter=is_dead))
         if retried:
+            channel.settle(lifecycle.record_retry, lease)
             message.discard_body()  # the retry has a copy
 
 

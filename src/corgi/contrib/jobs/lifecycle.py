@@ -19,9 +19,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi import Corgi, CorgiError, Received
-from corgi._internal import RETRY_OF, finish_running, job_by_id, keep_running
+from corgi import Corgi, CorgiError, Received, Settlement
+from corgi._internal import RETRY_OF, finish_running, job_by_id, keep_running, record_ending
 from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.base.trace_records import CONTINUED, EXPIRED, REVOKED
 from corgi.contrib.jobs.names import GROUP
 
 __all__ = ["TaskEndedError", "finish_running", "is_cancelled", "job_id", "keep_running", "retry_headers", "start"]
@@ -52,6 +53,18 @@ async def start(message: Received[bytes]) -> bool:
 def retry_headers(retried_job: str) -> dict[str, bytes | None]:
     """Return the headers of a job's retry. With them, the retry is listed with the job's error."""
     return {RETRY_OF: retried_job.encode()}
+
+
+def record_retry(message: Received[Any]) -> Settlement:
+    """Record that a new message continues this task, so that only that one is listed when the task has finished."""
+    return record_ending(message, CONTINUED, "its framework retries it")
+
+
+def record_discarded(message: Received[Any], *, is_expired: bool) -> Settlement:
+    """Record that the framework acknowledges a task which has not succeeded, because it has expired or was revoked."""
+    if is_expired:
+        return record_ending(message, EXPIRED, "its worker has discarded it after its expiry time")
+    return record_ending(message, REVOKED, "it was revoked")
 
 
 def follow_up_headers(running_job: str, topic: str) -> dict[str, bytes | None]:

@@ -208,15 +208,19 @@ def lost_process_hooks(base: Any) -> tuple[Callable[..., Any], ...]:
     return _retry_worker_lost, _success_was_stored
 
 
-def termination_hooks(base: Any, ended: Callable[[Any, bool], None]) -> tuple[Callable[..., Any], ...]:
+def termination_hooks(
+    base: Any, ended: Callable[[Any, bool], None], revoked: Callable[[Any, bool], None]
+) -> tuple[Callable[..., Any], ...]:
     """Return methods for a subclass of `Request` that call `ended` when Celery stops a task.
 
-    Its second argument is True if the task gets no outcome, as in a cold shutdown.
+    Its second argument is True if the task gets no outcome, as in a cold shutdown. For a revoked task, they first
+    call `revoked`, with True if it has expired.
     """
 
-    def _announce_revoked(request: Any, *arguments: Any, **options: Any) -> Any:
+    def _announce_revoked(request: Any, reason: str, *arguments: Any, **options: Any) -> Any:
+        revoked(request, reason == "expired")
         ended(request, False)
-        return base._announce_revoked(request, *arguments, **options)
+        return base._announce_revoked(request, reason, *arguments, **options)
 
     def _announce_cancelled(request: Any, *arguments: Any, **options: Any) -> Any:
         ended(request, True)

@@ -50,6 +50,12 @@ class Try(NamedTuple):
         """Whether its last worker died, whether or not it had started the message. A suspect has no backoff."""
         return not self.not_before_ms
 
+    def state_at(self, now_ms: int) -> str:
+        """Return the state of a job that is not running. A postponed one is "waiting", and "ready" once it is due."""
+        if not self.postponed:
+            return "retrying"
+        return "waiting" if self.not_before_ms > now_ms else "ready"
+
 
 class Run(NamedTuple):
     """The offsets from ``first`` to before ``end``, and the entry that they share."""
@@ -103,6 +109,20 @@ class _Page(NamedTuple):
         """Count the postponed messages from ``first`` to before ``end``, which overlap the rows ``low`` to ``high``."""
         rows = [row for row in range(low, high) if self.at(row).postponed]
         return sum([min(self.ends[row], end) - max(self.firsts[row], first) for row in rows])
+
+    def waiting(self, start: int, now_ms: int) -> list[Range]:
+        """Return the runs from ``start`` on whose ``state_at`` is "waiting"."""
+        holders, postponements = self.holders, self.postponements
+        if not (postponements or 0 in self.attempts) or self.ends[-1] <= start:
+            return []
+        runs = [
+            (first, end)
+            for first, end, time, attempts in zip(*self.columns, strict=True)
+            if time > now_ms and end > start and (not attempts or first in postponements) and first not in holders
+        ]
+        if runs and runs[0][0] < start:
+            runs[0] = start, runs[0][1]
+        return runs
 
     def copy(self) -> _Page:
         return _Page(
@@ -267,6 +287,10 @@ class RetryTable(Mapping[int, Try]):
         """Yield ``leases`` message by message."""
         for first, end, lease in self.leases(now_ms):
             yield from zip(range(first, end), repeat(lease))
+
+    def waiting(self, start: int, now_ms: int) -> Iterator[list[Range]]:
+        """Yield the offsets of the waiting jobs from ``start`` on, in ascending lists that are never empty."""
+        return filter(None, (page.waiting(start, now_ms) for page in self._pages if self.postponed))
 
     def has_last_attempts(self) -> bool:
         """Return whether any lease, expired or not, is its message's last attempt."""

@@ -12,7 +12,7 @@ from corgi import Cancellation
 from corgi.gateway.api.common import After, Client, Group, Limit, Page, TopicPath
 from corgi.gateway.messages import StoredMessage, to_json
 
-State = Literal["ready", "running", "retrying", "delayed"]
+State = Literal["ready", "running", "retrying", "waiting", "delayed"]
 JobId = Annotated[str, QueryParameter(description="The job's ID, such as `mail/0@17`.", max_length=1_000)]
 JobState = Annotated[
     State | None, QueryParameter(name="state", description="Which jobs to list. Only `task_id` needs no state.")
@@ -24,8 +24,8 @@ TaskTopic = Annotated[
     QueryParameter(description="With this, `job` is a task's ID in that topic, or a name that only one task has."),
 ]
 WaitingState = Annotated[
-    Literal["retrying", "delayed"] | None,
-    QueryParameter(name="state", description="Only the jobs in this state. By default, both."),
+    Literal["retrying", "waiting", "delayed"] | None,
+    QueryParameter(name="state", description="Only the jobs in this state. By default, all three."),
 ]
 
 
@@ -34,16 +34,15 @@ class Job(msgspec.Struct):
 
     Attributes:
         id: Its ID.
-        state: Its state. A prefetched job is not running yet.
+        state: Its state. A prefetched job is not running yet, and a postponed one is waiting.
         attempts: Its failed attempts.
-        due_ms: When its delay, its backoff or its timed lease ends, or 0.
+        due_ms: When its delay, wait, backoff or timed lease ends, or 0.
         worker: The consumer that runs it or has prefetched it.
         running_ms: How long it has run, if it is running and that is known.
         cancelled: It was cancelled or purged, and is still running.
         message: Its message. That of a delayed job has the offset -1.
         error: The error of its last failed attempt, or empty.
         traceback: The traceback of that attempt, or empty.
-        postponed: Its handler has postponed it, and it has not failed since.
         task_id: The ID that a task framework has given it, or "".
         task_name: The name of that task, or "".
         held_by: The open transaction that it waits for, or "".
@@ -59,7 +58,6 @@ class Job(msgspec.Struct):
     message: StoredMessage
     error: str
     traceback: str
-    postponed: bool
     task_id: str
     task_name: str
     held_by: str
@@ -96,7 +94,7 @@ async def list_jobs(
     jobs = [
         Job(
             one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
-            to_json(one.message, StoredMessage), one.error, one.traceback, one.postponed, one.task_id, one.task_name,
+            to_json(one.message, StoredMessage), one.error, one.traceback, one.task_id, one.task_name,
             one.held_by,
         )
         for one in page.items

@@ -24,6 +24,7 @@ KINDS = {
     "done": ("Done", "good"),
     "dead": ("Dead-lettered", "bad"),
     "reopened": ("Queued again", "info"),
+    "continued": ("Continued as a new message", "info"),
     "paused": ("Paused", "warn"),
     "limited": ("Limited", "info"),
     "postponed": ("Postponed", "info"),

@@ -17,4 +17,4 @@ async def counts_of(topic: str, group: str, mq: Corgi) -> dict[str, object]:
             raise
         stats = await count_messages(mq.queues, topic, group)  # the role `view-jobs` does not cover dead letters
         dead_known = False
-    return asdict(stats) | {"failing": stats.failing, "dead": stats.dead if dead_known else None}
+    return asdict(stats) | {"dead": stats.dead if dead_known else None}

@@ -126,7 +126,7 @@ async def get_queue_attributes(call: Call, request: shapes.GetQueueAttributes) -
     if not wanted.isdisjoint(("All", *COUNTS)):
         try:
             stats = await count_messages(call.mq.queues, queue.name, GROUP)
-            counts = stats.ready + stats.retrying, stats.running, stats.delayed
+            counts = stats.unsettled - stats.running, stats.running, stats.delayed
             found |= zip(COUNTS, map(str, counts), strict=True)
         except CorgiError as error:  # producers ask for All to learn the queue's type, and may not see its consumers
             if error.code != "permission-denied" or not wanted.isdisjoint(COUNTS):

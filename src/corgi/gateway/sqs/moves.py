@@ -77,7 +77,7 @@ async def start_message_move_task(call: Call, request: StartMove) -> Result:
     if earlier and earlier[0].status in ("RUNNING", "CANCELLING"):
         raise SqsError("UnsupportedOperation", f"A task is already moving the messages of {source.name!r}.")
     stats, now_ms = await count_messages(call.mq.queues, source.name, GROUP), int(time() * 1000)
-    number, total = earlier[0].number + 1 if earlier else 0, stats.ready + stats.retrying
+    number, total = earlier[0].number + 1 if earlier else 0, stats.unsettled - stats.running
     task = Task(token_hex(16), number, destination.name if destination else "", rate, total, now_ms, now_ms)
     await _store(call.mq, source, task)
     call.gateway.run_in_background(_run(call, source, destination, task))

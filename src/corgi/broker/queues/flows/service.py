@@ -211,7 +211,8 @@ class Flows(Service):
             entries = await journals.entries(message.token, message.first, head.count)
             state = _state(head, message.first, list(map(_public_part, entries)))
             tries = self._tools.led.settled(part, part.log.settings.results_group).tries
-            is_postponed = head.offset in tries and tries[head.offset].postponed
+            now_ms = self._host.elapsed_ms(part.group)
+            is_postponed = head.offset in tries and tries[head.offset].state_at(now_ms) == "waiting"
             is_staying = leader is not None and any(leader.journals.readers.get(message.token, {}).values())
             return f.ReadFlowReply(OK, "", state, is_postponed or is_staying, is_busy)
 

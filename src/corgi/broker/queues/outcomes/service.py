@@ -109,18 +109,19 @@ class JobOutcomes(Service):
                 else:
                     await self._await_certainty(inquiry)
             self._expire(part, inquiry)
-            reports = tuple([self._with_batch_state(part, report) for report in inquiry.reports()])
+            reports = tuple([self._with_exact_state(part, report) for report in inquiry.reports()])
             return AwaitJobsReply(OK, "", reports, self._has_workers(part), self._flows.has_steps(message.topic))
 
-    def _with_batch_state(self, part: Partition, report: JobReport) -> JobReport:
-        """Report a sleeping batch as if a worker held it. It is retrying only after a failure."""
+    def _with_exact_state(self, part: Partition, report: JobReport) -> JobReport:
+        """Report a job as retrying only after a failure, and a sleeping batch as if a worker held it."""
+        if report.state != "retrying" or report.query is None:
+            return report
         topic = self._host.meta.topics.by_id.get(part.log.topic)
         group = part.log.settings.results_group
-        if report.state == "retrying" and report.query and topic and job_results.holds_batches(topic.name, group):
-            tried = self._led.settled(part, group).tries[report.query.offset]
-            if tried.postponed or not tried.attempts:
-                return replace(report, state="running" if self._has_workers(part) else "ready")
-        return report
+        tried = self._led.settled(part, group).tries[report.query.offset]
+        if topic and job_results.holds_batches(topic.name, group) and (tried.postponed or not tried.attempts):
+            return replace(report, state="running" if self._has_workers(part) else "ready")
+        return replace(report, exact=tried.state_at(self._host.elapsed_ms(part.group)))
 
     async def _inquiry(self, client: ClientSession, part: Partition, request: AwaitJobs) -> Inquiry:
         holders = Holders(self._led, self._revocations, part)

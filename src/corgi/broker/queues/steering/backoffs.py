@@ -54,7 +54,7 @@ class Backoffs(Service):
                 raise job_over(message.first)
             consumers.require_holders()
             end = part.log.end if message.onward else message.first + 1
-            attempts, resume = _waiting(consumers, max(message.first, part.log.start), end)
+            attempts, resume = _waiting(consumers, max(message.first, part.log.start), end, message.exact)
             if not attempts:
                 return ExpediteJobsReply(OK, "", 0, resume)
             await end_backoffs(self._led, consumers, attempts, Cause.RUN_NOW, message.by)
@@ -85,13 +85,14 @@ def is_in_flight(consumers: GroupConsumers, offset: Offset, tried: Try) -> bool:
     return bool(is_leased) or (consumers.name, offset) in consumers.part.retrying
 
 
-def _waiting(consumers: GroupConsumers, first: int, end: int) -> tuple[dict[Offset, int], Offset]:
+def _waiting(consumers: GroupConsumers, first: int, end: int, state: str) -> tuple[dict[Offset, int], Offset]:
     """Return the attempts of the next jobs that are in a backoff, and the offset at which to continue, or -1."""
     runs = consumers.dispatch.settled.tries.runs_in(first, end)
     entries = ((Offset(offset), tried) for low, high, tried in runs for offset in range(low, high))
     now_ms = consumers.elapsed_ms()
     attempts = {}
     for offset, tried in islice(entries, EXPEDITED_MAX):
-        if tried.not_before_ms > now_ms and not is_in_flight(consumers, offset, tried):
+        is_chosen = state in ("", tried.state_at(now_ms))
+        if is_chosen and tried.not_before_ms > now_ms and not is_in_flight(consumers, offset, tried):
             attempts[offset] = tried.attempts
     return attempts, next((offset for offset, _ in entries), Offset(-1))

@@ -1,8 +1,8 @@
 """Listing a consumer group's jobs by state, in the order of their offsets.
 
 A job is running once its worker has reported the start, or while it has a timed lease. That includes a job which its
-worker runs after the acknowledgement. Otherwise it is retrying if the retry table has it, and else ready. A prefetched
-job is therefore ready or retrying, and names its worker.
+worker runs after the acknowledgement. Otherwise the retry table has its state, or it is ready. A prefetched job is
+therefore ready or retrying, and names its worker.
 
 Invariant: a request examines at most EXAMINED_MAX jobs, whatever the backlog.
 """
@@ -82,17 +82,18 @@ class JobLists(Service):
         jobs: list[JobInfo] = []
         continuing = continuing_jobs(consumers)
         visible = self._led.visible_set(consumers.part, consumers.name)
-        candidates: Iterable[int] = _candidates(consumers, visible, message.state, message.first)
-        if continuing and message.state == "running":
+        state, now_ms = message.exact or message.state, consumers.elapsed_ms() if message.exact else None
+        candidates: Iterable[int] = _candidates(consumers, visible, state, message.first)
+        if continuing and state == "running":
             acknowledged = sorted([offset for offset in continuing if offset >= message.first])
             candidates = (offset for offset, _ in groupby(merge(candidates, acknowledged)))
         for examined, offset in enumerate(map(Offset, candidates)):
             if examined >= EXAMINED_MAX or len(jobs) >= message.limit:
                 return tuple(jobs), offset
             if offset in continuing:
-                if message.state == "running":
+                if state == "running":
                     jobs.append(_describe_continuing(continuing[offset], offset))
-            elif _state_of(consumers, offset) == message.state:
+            elif _state_of(consumers, offset, now_ms) == state:
                 jobs.append(self._describe(consumers, offset))
         return tuple(jobs), Offset(-1)
 
@@ -141,16 +142,19 @@ def _candidates(consumers: GroupConsumers, visible: Settled, state: str, first: 
     if state == "running" and dispatch.in_flight.count <= EXAMINED_MAX:
         yield from sorted([offset for offset in dispatch.in_flight.leased if offset >= first])
         return
-    spans = visible.tries.runs_in if state == "retrying" else visible.open_ranges
+    spans = visible.tries.runs_in if state in ("retrying", "waiting") else visible.open_ranges
     for low, high, *_ in spans(first, log.end):
         yield from range(low, high)
 
 
-def _state_of(consumers: GroupConsumers, offset: Offset) -> str:
+def _state_of(consumers: GroupConsumers, offset: Offset, now_ms: int | None) -> str:
+    """Return a job's state. Without the elapsed time, a postponed job counts as retrying."""
     settled = consumers.dispatch.settled
     taker = consumers.dispatch.in_flight.taker_of(offset)
     if taker is consumers.timed or (isinstance(taker, Worker) and offset in taker.started):
         return "running"
     if settled.has(offset):
         return "settled"
-    return "retrying" if offset in settled.tries else "ready"
+    if (tried := settled.tries.get(offset)) is None:
+        return "ready"
+    return "retrying" if now_ms is None else tried.state_at(now_ms)

@@ -123,6 +123,9 @@ class Lease:
     def record_failure(self, reason: str, dead_letter: bool) -> Settlement:
         return self.pump.submit(partial(self.pump.record_failure, self.message, reason, dead_letter))
 
+    def record_ending(self, outcome: int, text: str) -> Settlement:
+        return self.pump.submit(partial(self.pump.record_ending, self.message, outcome, text))
+
 
 class Pump:
     """The state of a receiver, and the ``SourceListener`` of its source.
@@ -284,6 +287,10 @@ class Pump:
 
     def record_failure(self, message: Delivered[Any], reason: str, dead_letter: bool, settlement: Settlement) -> None:
         self._failures.record(message, reason, settlement.resolve, dead_letter=dead_letter)
+
+    def record_ending(self, message: Delivered[Any], outcome: int, text: str, settlement: Settlement) -> None:
+        self._failures.record_ending(message, outcome, text)
+        settlement.resolve(None)
 
     async def close(self) -> None:
         self.closing = True

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from corgi import DeadLetter, Resolution
+from corgi._internal import read_previews
 from corgi.base.errors import CorgiError
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway import problems
@@ -52,7 +53,7 @@ async def letters(visit: Visit) -> Result:
         raise feed.error.copy()
     error = _error_group(visit, index)
     shown = visit.slice(range(error.size))
-    found = await visit.mq.topics.read(index.topic, error.newest(shown.first, ROWS))
+    found = await read_previews(visit.mq.topics, index.topic, error.newest(shown.first, ROWS))
     rows = [
         (letter, letter.error, letter.attempts, _history_link(letter, index)) for letter in map(DeadLetter.of, found)
     ]

@@ -10,7 +10,7 @@ from corgi._internal import is_job_id, pause_check
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
-STATES = ("running", "ready", "retrying", "delayed")
+STATES = ("running", "ready", "retrying", "waiting", "delayed")
 FINISHED_STATES = (None, "succeeded", "failed", "dead", "cancelled", "purged", "expired")
 _TONES = {"succeeded": "good", "failed": "warn", "dead": "bad", "expired": "warn"}
 

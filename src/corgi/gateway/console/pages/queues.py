@@ -92,7 +92,7 @@ async def control(visit: Visit) -> Result:
             return confirm(f"{verb} {what}?", effects, verb, back, gentle=True)
         if key is None:
             stats = await api.stats(topic, group=group)
-            size = count(stats.ready + stats.retrying, "waiting message")
+            size = count(stats.unsettled - stats.running, "waiting message")
         else:
             length = (await api.describe(topic, key, group=group)).length
             size = count(length, "message") + (" or more" if length >= 1_000 else "")

@@ -87,7 +87,7 @@ class JobTopic:
             await asyncio.sleep(JOB_S / 2)
             self._resumed_at[key] = self._world.now
             await repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
-        while (left := await repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
+        while (await repeat(lambda: queues.stats(TOPIC, group=GROUP))).unsettled:
             for key in (None, PAUSED):  # a delayed copy of a request may have paused it again
                 await repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)
@@ -124,7 +124,7 @@ class JobTopic:
             self._topic.context.tally.judge("job-cancelled")
             if offset in self._steered and not (result.started or self._interrupted):
                 self._topic.context.violate("job-cancelled", f"job {offset} had started, but the answer was {result}")
-        while (left := await repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
+        while (await repeat(lambda: queues.stats(TOPIC, group=GROUP))).unsettled:
             for key in (None, STEERED):
                 await repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)

@@ -197,7 +197,7 @@ async def _is_drained(mq: Corgi) -> bool:
     for topic, group in CONSUMERS:
         if topic == JOBS:
             stats = await mq.queues.stats(topic, group=group)
-            if stats.ready or stats.running or stats.retrying:
+            if stats.unsettled:
                 return False
         else:
             units = [unit for unit in (await mq.groups.describe(group)).units if unit.topic == topic]

@@ -197,6 +197,6 @@ async def _is_drained(mq: Corgi) -> bool:
         if await mq.transactions():
             return False
         stats = await mq.queues.stats(topic, group=GROUP)
-        if stats.ready or stats.running or stats.retrying:
+        if stats.unsettled:
             return False
     return True

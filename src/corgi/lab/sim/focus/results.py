@@ -234,7 +234,7 @@ async def _is_drained(mq: Corgi) -> bool:
         if await mq.transactions():
             return False
         stats = await mq.queues.stats(topic, group=GROUP)
-        if stats.ready or stats.running or stats.retrying or stats.delayed:
+        if stats.unsettled or stats.delayed:
             return False
     return True
 

@@ -42,8 +42,8 @@ def end_backoffs_only_in_the_log() -> Patch:
 def forget_the_attempts() -> Patch:
     waiting = backoffs._waiting
 
-    def forgetful(work: Any, first: int, end: int) -> tuple[dict[Any, int], int]:
-        attempts, resume = waiting(work, first, end)
+    def forgetful(work: Any, first: int, end: int, state: str) -> tuple[dict[Any, int], int]:
+        attempts, resume = waiting(work, first, end, state)
         return dict.fromkeys(attempts, 0), resume
 
     return backoffs, "_waiting", forgetful
@@ -51,7 +51,7 @@ def forget_the_attempts() -> Patch:
 
 def run_the_later_jobs_too() -> Patch:
     waiting = backoffs._waiting
-    return backoffs, "_waiting", lambda work, first, _: waiting(work, first, work.part.log.end)
+    return backoffs, "_waiting", lambda work, first, _, state: waiting(work, first, work.part.log.end, state)
 
 
 def cancel_without_settling() -> Patch:
