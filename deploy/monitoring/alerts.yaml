@@ -1,5 +1,8 @@
 # Prometheus alert rules. They expect the nodes in a scrape job named "corgi".
 #
+# Every aggregation and match keeps the labels cluster, namespace and service, so that no cluster hides the faults of
+# another. The Prometheus operator sets the last two. Without it, give each cluster's targets a label "cluster".
+#
 # What only a leader reports vanishes during a failover. Once such an alert fires, it therefore reads its own state from
 # ALERTS, and continues for 5 minutes without its cause. If it names a node, it also continues until the alert of the
 # next leader fires. keep_firing_for cannot do the latter, and Prometheus before 2.42 refuses a file that has it.
@@ -15,7 +18,7 @@ groups:
           summary: "The node does not answer scrapes."
           description: "Run corgi status, and start the node."
       - alert: CorgiGroupWithoutLeader
-        expr: max by (job, group) (corgi_group_available) == 0
+        expr: max by (job, cluster, namespace, service, group) (corgi_group_available) == 0
         for: 1m
         labels:
           severity: critical
@@ -47,7 +50,7 @@ groups:
           summary: "New data is refused, because the node is out of memory."
           description: "Delete data, shorten retention, add nodes, or raise the limit; see corgi status."
       - alert: CorgiTopicFull
-        expr: max by (job, topic) (corgi_topic_used_bytes / corgi_topic_max_bytes) >= 1
+        expr: max by (job, cluster, namespace, service, topic) (corgi_topic_used_bytes / corgi_topic_max_bytes) >= 1
         for: 1m
         labels:
           severity: critical
@@ -130,8 +133,8 @@ groups:
         expr: |
           corgi_groups_under_replicated > 0
           or max_over_time(corgi_groups_under_replicated[20m]) > 0
-            and on (job, instance) ALERTS{alertname="CorgiUnderReplicated", alertstate="firing"}
-            and on (job) max_over_time(corgi_groups_under_replicated[5m]) > 0
+            and on (job, cluster, namespace, service, instance) ALERTS{alertname="CorgiUnderReplicated", alertstate="firing"}
+            and on (job, cluster, namespace, service) max_over_time(corgi_groups_under_replicated[5m]) > 0
         for: 15m
         labels:
           severity: warning
@@ -155,12 +158,12 @@ groups:
           summary: "The node is near its memory limit."
           description: "corgi status shows what its memory is used for."
       - record: corgi:limit_nearly_reached
-        expr: max by (job, limit) (corgi_limit_used_ratio) >= 0.8
+        expr: max by (job, cluster, namespace, service, limit) (corgi_limit_used_ratio) >= 0.8
       - alert: CorgiLimitNearlyReached
         expr: |
           corgi:limit_nearly_reached
           or max_over_time(corgi:limit_nearly_reached[5m])
-            and on (job, limit) ALERTS{alertname="CorgiLimitNearlyReached", alertstate="firing"}
+            and on (job, cluster, namespace, service, limit) ALERTS{alertname="CorgiLimitNearlyReached", alertstate="firing"}
         for: 15m
         labels:
           severity: warning
@@ -168,7 +171,7 @@ groups:
           summary: "The limit {{ $labels.limit }} is nearly reached."
           description: "corgi status names what uses it, and the remedy."
       - alert: CorgiTopicNearlyFull
-        expr: max by (job, topic) (corgi_topic_used_bytes / corgi_topic_max_bytes) >= 0.8
+        expr: max by (job, cluster, namespace, service, topic) (corgi_topic_used_bytes / corgi_topic_max_bytes) >= 0.8
         for: 1m
         labels:
           severity: warning
@@ -179,8 +182,8 @@ groups:
         expr: |
           corgi_upload_lag_seconds > 300 or corgi_object_store_failing == 1
           or max_over_time(corgi_upload_lag_seconds[15m]) > 300
-            and on (job, instance) ALERTS{alertname="CorgiUploadsLagging", alertstate="firing"}
-            and on (job) max_over_time(corgi_upload_lag_seconds[5m]) > 300
+            and on (job, cluster, namespace, service, instance) ALERTS{alertname="CorgiUploadsLagging", alertstate="firing"}
+            and on (job, cluster, namespace, service) max_over_time(corgi_upload_lag_seconds[5m]) > 300
         for: 10m
         labels:
           severity: warning
@@ -191,7 +194,7 @@ groups:
         expr: |
           corgi_objects_lost > 0
           or max_over_time(corgi_objects_lost[5m]) > 0
-            and on (job, instance) ALERTS{alertname="CorgiObjectsLost", alertstate="firing"}
+            and on (job, cluster, namespace, service, instance) ALERTS{alertname="CorgiObjectsLost", alertstate="firing"}
         labels:
           severity: critical
         annotations:
@@ -201,8 +204,8 @@ groups:
         expr: |
           corgi_object_store_displaced > 0
           or max_over_time(corgi_object_store_displaced[6m]) > 0
-            and on (job, instance) ALERTS{alertname="CorgiObjectStoreDisplaced", alertstate="firing"}
-            and on (job) max_over_time(corgi_object_store_displaced[5m]) > 0
+            and on (job, cluster, namespace, service, instance) ALERTS{alertname="CorgiObjectStoreDisplaced", alertstate="firing"}
+            and on (job, cluster, namespace, service) max_over_time(corgi_object_store_displaced[5m]) > 0
         for: 1m
         labels:
           severity: critical
@@ -213,8 +216,8 @@ groups:
         expr: |
           corgi_object_moves_failing > 0
           or max_over_time(corgi_object_moves_failing[15m]) > 0
-            and on (job, instance) ALERTS{alertname="CorgiObjectMoveFailing", alertstate="firing"}
-            and on (job) max_over_time(corgi_object_moves_failing[5m]) > 0
+            and on (job, cluster, namespace, service, instance) ALERTS{alertname="CorgiObjectMoveFailing", alertstate="firing"}
+            and on (job, cluster, namespace, service) max_over_time(corgi_object_moves_failing[5m]) > 0
         for: 10m
         labels:
           severity: warning
@@ -279,16 +282,16 @@ groups:
           description: "Start the missing nodes, or correct the clocks that corgi status names."
       - record: corgi:consumer_behind
         expr: |
-          max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
+          max by (job, cluster, namespace, service, group, topic) (corgi_consumer_behind_seconds) > 600
           unless (
-            sum by (job, group, topic) (corgi_jobs{state="waiting"}) > 0
-            and sum by (job, group, topic) (corgi_jobs{state="ready"}) == 0
+            sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="waiting"}) > 0
+            and sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="ready"}) == 0
           )
       - alert: CorgiConsumerBehind
         expr: |
           corgi:consumer_behind
           or max_over_time(corgi:consumer_behind[5m])
-            and on (job, group, topic) ALERTS{alertname="CorgiConsumerBehind", alertstate="firing"}
+            and on (job, cluster, namespace, service, group, topic) ALERTS{alertname="CorgiConsumerBehind", alertstate="firing"}
         for: 10m
         labels:
           severity: warning
@@ -296,12 +299,12 @@ groups:
           summary: "Consumer group {{ $labels.group }} is over ten minutes behind in {{ $labels.topic }}."
           description: "See corgi group describe."
       - record: corgi:dead_letters
-        expr: sum by (job, group, topic) (corgi_jobs{state="dead"}) > 0
+        expr: sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="dead"}) > 0
       - alert: CorgiDeadLetters
         expr: |
           corgi:dead_letters
           or max_over_time(corgi:dead_letters[5m])
-            and on (job, group, topic) ALERTS{alertname="CorgiDeadLetters", alertstate="firing"}
+            and on (job, cluster, namespace, service, group, topic) ALERTS{alertname="CorgiDeadLetters", alertstate="firing"}
         for: 5m
         labels:
           severity: warning
@@ -310,19 +313,19 @@ groups:
           description: "See corgi dlq errors, fix the cause, and then retry or drop them."
       - record: corgi:jobs_without_worker
         expr: |
-          max by (job, group, topic) (corgi_jobs_oldest_seconds{group!=""}) > 300
-          and sum by (job, group, topic) (corgi_jobs{state="running"}) == 0
-          unless sum by (job, group, topic) (corgi_jobs{state="retrying"}) > 0
+          max by (job, cluster, namespace, service, group, topic) (corgi_jobs_oldest_seconds{group!=""}) > 300
+          and sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="running"}) == 0
+          unless sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="retrying"}) > 0
           unless (
-            sum by (job, group, topic) (corgi_jobs{state="waiting"}) > 0
-            and max by (job, group, topic) (corgi_jobs_workers) > 0
+            sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="waiting"}) > 0
+            and max by (job, cluster, namespace, service, group, topic) (corgi_jobs_workers) > 0
           )
-          unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
+          unless on (job, cluster, namespace, service, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
       - alert: CorgiJobsWithoutWorker
         expr: |
           corgi:jobs_without_worker
           or max_over_time(corgi:jobs_without_worker[5m])
-            and on (job, group, topic) ALERTS{alertname="CorgiJobsWithoutWorker", alertstate="firing"}
+            and on (job, cluster, namespace, service, group, topic) ALERTS{alertname="CorgiJobsWithoutWorker", alertstate="firing"}
         for: 5m
         labels:
           severity: warning
@@ -331,14 +334,14 @@ groups:
           description: "Start its workers, or check their logs."
       - record: corgi:jobs_retrying
         expr: |
-          sum by (job, group, topic) (corgi_jobs{state="retrying"}) > 0
-          and max by (job, group, topic) (corgi_jobs_failing_seconds or corgi_jobs_oldest_seconds) > 900
-          unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
+          sum by (job, cluster, namespace, service, group, topic) (corgi_jobs{state="retrying"}) > 0
+          and max by (job, cluster, namespace, service, group, topic) (corgi_jobs_failing_seconds or corgi_jobs_oldest_seconds) > 900
+          unless on (job, cluster, namespace, service, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
       - alert: CorgiJobsRetrying
         expr: |
           corgi:jobs_retrying
           or max_over_time(corgi:jobs_retrying[5m])
-            and on (job, group, topic) ALERTS{alertname="CorgiJobsRetrying", alertstate="firing"}
+            and on (job, cluster, namespace, service, group, topic) ALERTS{alertname="CorgiJobsRetrying", alertstate="firing"}
         for: 15m
         labels:
           severity: warning

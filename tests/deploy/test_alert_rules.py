@@ -177,6 +177,7 @@ def test_every_node_reports_the_size_of_a_topic(outage: Outage) -> None:
 def test_every_panel_of_the_dashboard_has_data(outage: Outage, tmp_path: Path) -> None:
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
     queries = [target["expr"].replace("$job", "corgi") for panel in panels for target in panel["targets"]]
+    queries = [re.sub(r"\$(cluster|namespace|service)", "", query) for query in queries]  # without such a label
     evaluate(tmp_path, outage.healthy, {f"count({query}) > bool 0": {"{}": 1} for query in queries})
 
 
@@ -302,6 +303,24 @@ def test_brief_cause_raises_no_alert(tmp_path: Path, alert: str) -> None:
     run_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
 
 
+@pytest.mark.parametrize("label", ["cluster", "namespace", "service"])
+def test_healthy_cluster_hides_no_outage_of_another(tmp_path: Path, label: str) -> None:
+    series = [
+        {"series": f'corgi_group_available{{job="corgi",{label}="{name}",group="0"}}', "values": f"{available}x10"}
+        for name, available in (("production", 0), ("staging", 1))
+    ]
+    firing = f'group by (alertname, {label}) (ALERTS{{alertstate="firing"}})'
+    expected = [{"labels": f'{{alertname="CorgiGroupWithoutLeader", {label}="production"}}', "value": 1}]
+    checks = [{"expr": firing, "eval_time": "10m", "exp_samples": expected}]
+    run_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
+
+
+def test_every_rule_keeps_clusters_apart() -> None:
+    labels = re.findall(r"\b(?:by|on) \((.*?)\)", (MONITORING / "alerts.yaml").read_text())
+    assert labels
+    assert all(found.startswith("job, cluster, namespace, service") for found in labels)
+
+
 def test_rules_have_only_fields_that_every_prometheus_2_knows() -> None:
     """Prometheus refuses to start with an unknown field, such as keep_firing_for before 2.42."""
     [group] = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
@@ -320,7 +339,11 @@ def test_the_query_of_the_autoscaling_guide_counts_waiting_jobs(outage: Outage, 
     guide = MONITORING.parents[1] / "docs" / "guides" / "operations" / "autoscaling.md"
     [query] = re.findall(r"query: (.*)", guide.read_text())
     totals = {"unattended": 1, "retrying": 1, "dead": 0}
-    evaluate(tmp_path, outage.failing_jobs, {query.replace("tasks", topic): {"{}": n} for topic, n in totals.items()})
+    evaluate(
+        tmp_path,
+        outage.failing_jobs,
+        {query.replace("tasks", topic).replace("corgi-prod", ""): {"{}": n} for topic, n in totals.items()},
+    )
 
 
 @pytest.mark.parametrize(
