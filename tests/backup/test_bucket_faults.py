@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ssl
+from base64 import b64decode
 from datetime import timedelta
+from hashlib import sha256
 
 import pytest
 from fake_bucket import HANG, NOWHERE, Response, error, fake_bucket, use_dummy_credentials
@@ -151,12 +153,32 @@ def test_replace_succeeds_if_only_its_response_was_lost(bucket):
     assert open_store(LOCATION).replace("owner", None, b"1")
 
 
-def test_failure_of_a_conditional_write_does_not_turn_conditions_off(bucket):
-    store = open_node_store(LOCATION)
-    bucket.fail(None, error(400, "ExpiredToken"), None, error(400, "ExpiredToken"))
-    failure(store.replace, "owner", None, b"1")
+@pytest.mark.parametrize("code", ["BadDigest", "ExpiredToken", "InvalidRequest"])
+def test_one_refusal_costs_no_write_its_condition(bucket, code):
+    store = open_store(LOCATION)
+    bucket.fail(None, error(400, code))
     assert store.replace("owner", None, b"1")
+    assert store.replace("owner", b"1", b"2")
+    assert all(request.is_conditional for request in bucket.requests if request.method == "PUT")
+
+
+def test_refused_conditions_are_logged_and_tried_again(bucket, caplog):
+    store = open_store(LOCATION)
+    bucket.fault = lambda request: error(400, "InvalidArgument") if request.is_conditional else None
+    assert store.replace("owner", None, b"1")
+    assert store.replace("owner", b"1", b"2")
+    assert caplog.text.count("refuses conditional writes") == 1
+    bucket.fail()
+    assert store.replace("owner", b"2", b"3")
     assert bucket.requests[-1].is_conditional
+
+
+def test_uploads_have_the_checksum_that_object_lock_requires(bucket, monkeypatch):
+    open_store(LOCATION).put("one", b"1")
+    assert b64decode(bucket.requests[-1].headers["x-amz-checksum-sha256"]) == sha256(b"1").digest()
+    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
+    open_store(LOCATION).put("one", b"1")
+    assert "x-amz-checksum-sha256" not in bucket.requests[-1].headers
 
 
 @pytest.mark.parametrize("variable", ["AWS_PROXY_URL", "HTTP_PROXY"])

@@ -68,6 +68,7 @@ class Bucket:
             "aws_endpoint_url_s3": self.endpoint,  # only this setting overrides all the variables
             "region": self.region,
             "credential_provider": self.profile and partial(read_credentials, self.profile),
+            "checksum_algorithm": _checksum_algorithm(),
             "disable_bulk_delete": True,  # some servers lack DeleteObjects
         }
 
@@ -142,6 +143,11 @@ def _with_profile(bucket: Bucket, name: str) -> Bucket:
         region=bucket.region or profile.get("region", ""),
         ca_bundle=bucket.ca_bundle or profile.get("ca_bundle", ""),
     )
+
+
+def _checksum_algorithm() -> str:
+    """Return the checksum of uploads, which a bucket with Object Lock requires. The variable is that of AWS's SDKs."""
+    return "" if _variable("AWS_REQUEST_CHECKSUM_CALCULATION").lower() == "when_required" else "SHA256"
 
 
 def _variable(*names: str) -> str:

@@ -8,6 +8,7 @@ Invariant: an object is reported as missing only if the bucket itself says so. A
 from __future__ import annotations
 
 import contextlib
+import logging
 import random
 import re
 import time
@@ -27,6 +28,7 @@ PART_BYTES = 64 * MIB
 UNKNOWN_BYTES = 64 * MIB  # the size assumed for the time limit of a download
 FIRST_BACKOFF_S = 0.2
 BACKOFF_S_MAX = 8.0
+CONDITION_REFUSALS = 2  # in a row, before a write goes without its condition
 UNANSWERED_ATTEMPTS = 3  # a server that has never answered is probably a wrong endpoint
 
 _STATUS = re.compile(r"(?:status code|\bstatus|\(code): (\d{3})\b")  # the last form is from Azure's deletions
@@ -35,6 +37,7 @@ _BAD_RANGE = re.compile(r"non-partial response|Content-Range|Wanted range|Range 
 _NO_OBJECT = ("NoSuchKey", "BlobNotFound")
 _NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
+_TRANSIENT_CODES = ("RequestTimeout", "BadDigest")  # with the status 400: the upload was slow, or damaged on its way
 _UNSUPPORTED_STATUSES = (400, 405, 501)
 _CONFLICT_STATUSES = (404, 409, 412)  # of a conditional write
 
@@ -67,7 +70,7 @@ class _RequestError(Exception):
         self.code = code[1] if code else ""
         self.bad_range = self.status == 416 or (not status and bool(_BAD_RANGE.search(self.reason)))
         interrupted = not status and "HTTP error" in self.reason
-        self.transient = interrupted or self.status in _TRANSIENT_STATUSES or self.code == "RequestTimeout"
+        self.transient = interrupted or self.status in _TRANSIENT_STATUSES or self.code in _TRANSIENT_CODES
 
 
 class BucketStore:
@@ -86,7 +89,7 @@ class BucketStore:
         self._patience = patience
         self._clients: dict[tuple[float, float], Any] = {}  # by their time limits
         self._has_answered = False
-        self._has_conditional_writes = True
+        self._has_warned = False  # of a write without its condition
         with self._errors():
             try:
                 self._client()  # so that wrong settings fail at once
@@ -113,7 +116,7 @@ class BucketStore:
             present, condition = self._download(name)
             if present != old:
                 return False
-            if condition and self._has_conditional_writes:
+            if condition:
                 return self._put_if(name, old, new, condition)
             self._put(name, new)
             return True
@@ -139,20 +142,31 @@ class BucketStore:
         self._request(lambda: self._client(upload_bytes=len(content)).put(name, content, **options))
 
     def _put_if(self, name: str, old: bytes | None, new: bytes, condition: object) -> bool:
-        """Write on a condition, or after a second comparison if the server refuses conditions."""
-        try:
-            self._put(name, new, condition)
-        except _RequestError as error:
-            unsupported = error.status in _UNSUPPORTED_STATUSES and not error.transient
-            if not unsupported and error.status not in _CONFLICT_STATUSES:
-                raise
-            present, current = self._download(name)
-            if present != old or current != condition:
-                return present == new  # a retry conflicts with its own first attempt, if that took effect
-            if error.status == 409:  # a concurrent write is still in progress
-                raise
-            self._put(name, new)  # the condition holds, so the server cannot evaluate it
-            self._has_conditional_writes = not unsupported
+        """Write on a condition, or after another comparison if the server keeps refusing a condition that holds.
+
+        Nothing is concluded for later writes, since any error may pass.
+        """
+        reason = ""
+        for _ in range(CONDITION_REFUSALS):
+            try:
+                self._put(name, new, condition)
+            except _RequestError as error:
+                unsupported = error.status in _UNSUPPORTED_STATUSES and not error.transient
+                if not unsupported and error.status not in _CONFLICT_STATUSES:
+                    raise
+                present, current = self._download(name)
+                if present != old or current != condition:
+                    return present == new  # a retry conflicts with its own first attempt, if that took effect
+                if error.status == 409:  # a concurrent write is still in progress
+                    raise
+                reason = error.reason
+            else:
+                return True
+        self._put(name, new)
+        if not self._has_warned:
+            self._has_warned = True
+            text = "%s refuses conditional writes, so two clusters that take it over at once can both succeed: %s"
+            logging.getLogger("corgi.backup").warning(text, self.location, reason)
         return True
 
     def _read(self, name: str, span: Span | None) -> bytes | None:
