@@ -25,7 +25,7 @@ TIERING = {"local.retention.ms", "local.retention.bytes", "remote.log.copy.disab
 
 def test_the_table_has_exactly_the_keys_of_kafka() -> None:
     assert KAFKA_KEYS.keys() == DEFAULTS.keys()
-    assert {KAFKA_KEYS[key].treatment for key in KAFKA_HINTS - TIERING} == {Treatment.HARMLESS}
+    assert {KAFKA_KEYS[key].treatment for key in KAFKA_HINTS - TIERING - {"segment.ms"}} == {Treatment.HARMLESS}
 
 
 @pytest.mark.parametrize("key", DEFAULTS)

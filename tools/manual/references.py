@@ -226,7 +226,8 @@ def kafka_topic_keys() -> str:
     """Return a table of Kafka's topic keys for each treatment. Corgi's own keys are among the honoured ones."""
     rows: dict[Treatment, list[list[str]]] = {treatment: [] for treatment in Treatment}
     for key, row in (KAFKA_KEYS | FORMER_KEYS | CORGI_KEYS).items():
-        setting = [f"`{row.setting}`"] if isinstance(row, Applied) else []
+        name = f"`{row.setting}`" if isinstance(row, Applied) else "none"
+        setting = [name] if row.treatment is Treatment.HONOURED else []
         what = f"{row.what[0].upper()}{row.what[1:]}.{' Removed in Kafka 4.' if key in FORMER_KEYS else ''}"
         rows[row.treatment].append([f"`{key}`", *setting, row.default or "none", escape(what)])
     headers = {

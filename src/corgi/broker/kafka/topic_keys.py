@@ -127,7 +127,10 @@ KAFKA_KEYS: dict[str, Applied | Fixed] = {
     "segment.bytes": Fixed(str(SEGMENT_BYTES), Kind.LONG, _LAYOUT),
     "segment.index.bytes": Fixed("10485760", Kind.LONG, _LAYOUT),
     "segment.jitter.ms": Fixed("0", Kind.LONG, _LAYOUT),
-    "segment.ms": Fixed("604800000", Kind.LONG, _LAYOUT),
+
+    "segment.ms": Fixed(
+        "604800000", Kind.LONG, "how long the new records of a small compacted topic wait for compaction",
+        treatment=Treatment.HONOURED),
 
     "max.decompressed.message.bytes": _only("2147483639", Kind.INT, "a node does not decompress batches to store them"),
     # Its value depends on the topic's replicas; see ``TopicKeys``.

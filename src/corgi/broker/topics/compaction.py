@@ -1,8 +1,8 @@
 """The driver of compaction by key, for the Paxos groups that this node leads.
 
 A pass over one partition has four steps:
-1. It starts when enough of the partition is new since the last pass, when the new part is older than
-   ``max_compaction_lag_ms``, or when tombstones or markers have expired.
+1. It starts when enough of the partition is new since the last pass, when the new part has waited too long
+   (``_has_waited``), or when tombstones or markers have expired.
 2. It reads the new part and notes each key's newest offset, up to the compaction lag, the last stable offset or
    the memory limit.
 3. It reads everything up to that point and proposes replacements, one command at a time.
@@ -29,6 +29,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Offset, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import KIB
+from corgi.base.setting_values import integer
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.delivery.committed import readable_end
@@ -59,6 +60,8 @@ TIMERS_CHANGED_MAX = 128  # per command, because due timers wait while it is app
 SUBMIT_TIMEOUT_S = 10.0
 REST_S = 5.0  # the pause after an abandoned pass
 VALUE_S = 60.0  # the timeout for reading a value, which may have to come from a peer
+KAFKA_SEGMENT_MS = "segment.ms"
+COMPACTION_WAIT_MS = 7 * 24 * 3600 * 1000  # its default
 COMPACTION = "compaction"  # the name of a partition's scope
 
 
@@ -131,7 +134,7 @@ class Compaction(Service):
         self.is_chunked: Callable[[PartitionLog], bool] = lambda _log: False
         self.is_full: Callable[[TopicId], bool] = lambda _topic: False
         self._pass: _Pass | None = None
-        self._noted: dict[PartitionLog, Offset] = {}  # the ``noted_to`` of the latest pass in a full topic
+        self._noted: dict[PartitionLog, Offset] = {}  # the ``noted_to`` of the latest pass that has one
         self.has_steps = False  # ``step`` may have something to do
         self._round: Iterator[tuple[PaxosGroup, PartitionLog]] = iter(())  # partitions still to be checked
         self._watch = host.changes.watch()
@@ -213,8 +216,9 @@ class Compaction(Service):
         bytes_min = host.options.compaction_bytes_min
         elapsed_ms = host.elapsed_ms(group.id)
         work = due(log, now_ms, elapsed_ms, bytes_min, machine.timeline, machine.level)
-        if self.is_full(log.topic):
-            work = _due_when_full(log, now_ms, machine.timeline, work, self._noted.get(log, Offset(0)))
+        noted = self._noted.get(log, Offset(0))
+        if self.is_full(log.topic) or _has_waited(log, noted, now_ms, machine.timeline, bytes_min):
+            work = _due_at_once(log, now_ms, machine.timeline, work, noted)
         return None if work is None else _Pass(group, log, work, host.options.compaction_keys_bytes_max)
 
     def _partitions(self) -> Iterator[tuple[PaxosGroup, PartitionLog]]:
@@ -419,12 +423,29 @@ def due(
     return Work(Offset(to), horizon, dirty_bytes)
 
 
-def _due_when_full(
-    log: PartitionLog, now_ms: int, timeline: Timeline, usual: Work | None, noted: Offset
-) -> Work | None:
-    """Return the pass that a partition of a full topic needs. An earlier pass has read the keys below ``noted``.
+def _has_waited(log: PartitionLog, noted: Offset, now_ms: int, timeline: Timeline, bytes_min: int) -> bool:
+    """Return whether a record that no pass has read was stored too long ago, whatever its own timestamp says.
 
-    A full topic gets no further messages. So it waits neither for its dirty ratio, nor for a batch after its last one.
+    The limit is Kafka's `segment.ms`. A large partition that has not reached its dirty ratio waits at least for that
+    key's default, because a pass reads all of it.
+    """
+    first = log.find(max(log.cleaned.to, noted))
+    if log.topic < FIRST_USER_TOPIC or first >= log.count:
+        return False
+    settings = log.settings
+    wait_ms = max(1, integer(log.config.get(KAFKA_SEGMENT_MS, "")) or COMPACTION_WAIT_MS)
+    slot = log.entry(first).slot
+    if slot < timeline.since(now_ms - min(settings.max_compaction_lag_ms, max(wait_ms, COMPACTION_WAIT_MS))):
+        return True
+    if slot >= timeline.since(now_ms - wait_ms):
+        return False
+    return log.bytes < bytes_min or dirty_ratio(log) >= settings.min_cleanable_dirty_ratio
+
+
+def _due_at_once(log: PartitionLog, now_ms: int, timeline: Timeline, usual: Work | None, noted: Offset) -> Work | None:
+    """Return the pass for a partition that may get no further messages. An earlier one has read the keys to ``noted``.
+
+    It waits neither for the dirty ratio, nor for a batch after the last one.
     """
     if not log.open or not log.settings.compacted:
         return usual

@@ -9,7 +9,7 @@ The start stops after the last deleted message. A committed offset may be in a g
 out of range, a Kafka consumer would by default skip to the end of the partition.
 
 Only a later value dates the slots after the timeline's last mark. An idle group has none, so its leader proposes one
-TICK if a batch is aged by its slot. The compaction lag and the age limit of queues rely on that too.
+TICK if a batch is aged by its slot. Compaction and the age limit of queues rely on that too.
 
 Commits, settlements and transactions are kept for traces. If they use up the reserve of a full disk, all but the newest
 are deleted, or consumers could not continue.
@@ -169,9 +169,10 @@ class Retention(Service):
             if scopes.failures and scopes.is_set_aside(RETENTION, log):
                 continue
             try:
-                tick = tick or (undated and aged_by_slot(log, now_ms))
+                awaits_date = _awaits_date(log, timeline)
+                tick = tick or (undated and (awaits_date or aged_by_slot(log, now_ms)))
                 start = self._hold(group, log, self._due(group, log, now_ms))
-                if start <= log.start:
+                if start <= log.start and not awaits_date:
                     quiet[log] = _Quiet(revision_of(log), quiet_until_ms(log, now_ms))
             except Exception as error:  # noqa: BLE001 - passed to the scope
                 scopes.work_failed(RETENTION, log, error)
@@ -227,6 +228,12 @@ def aged_by_slot(log: PartitionLog, now_ms: int) -> bool:
     if log.topic < FIRST_USER_TOPIC or not log.count:
         return False
     return log.entry(log.count - 1).max_timestamp > now_ms or log.first_timestamp(0) < 0
+
+
+def _awaits_date(log: PartitionLog, timeline: Timeline) -> bool:
+    """Return whether compaction cannot tell yet since when a partition's last batch has waited."""
+    is_table = log.topic >= FIRST_USER_TOPIC and log.count > 1 and log.settings.compacted
+    return is_table and not timeline.dates(log.entry(log.count - 1).slot)
 
 
 def quiet_until_ms(log: PartitionLog, now_ms: int) -> float:
