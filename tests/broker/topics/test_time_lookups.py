@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base import errors
+from corgi.base.batch import HEADER, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.records import encode_batch
+from corgi.base.records import encode_batch, sign
 from corgi.broker.delays.batches import Batches
 from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import NEWEST, Found
@@ -143,3 +146,26 @@ def test_bounds_agree_with_a_list(added: list[tuple[int, int]], time_ms: int) ->
     assert bounds.older_than(time_ms) == max(older, key=lambda one: (one[0], -one[1]), default=(0, -1))
     bounds.add(Offset(1), 0, Offset(12))
     assert not len(bounds)
+
+
+def put_undated(part: Partition, *times_ms: int) -> None:
+    """Store a batch as sarama before 1.45.1 sends it."""
+    batch = bytearray(encode_batch([(b"%d" % time_ms, b"", (), time_ms) for time_ms in times_ms]))
+    HEADER.pack_into(batch, 0, *parse_header(batch)._replace(max_timestamp=-1))
+    sign(batch)
+    part.append(bytes(batch))
+
+
+@pytest.mark.parametrize("ahead_ms", [-60_000, -25, 60_000], ids=["old", "around now", "clock ahead"])
+@pytest.mark.parametrize("chunked", [False, True])
+def test_stored_batches_without_a_maximum_timestamp_are_found(ahead_ms: int, chunked: bool) -> None:
+    part = Partition()
+    first_ms = part.node.wall_ms() + ahead_ms
+    for number in range(0, 20, 2):
+        put_undated(part, first_ms + 10 * number, first_ms + 10 * number + 10)
+    for seed in range(3 * chunked):
+        part.merge(Random(seed))
+    for number in range(20):
+        assert find(part, first_ms + 10 * number - 5) == (number, first_ms + 10 * number)
+    assert find(part, first_ms + 191) == (20, -1)
+    assert find(part, NEWEST) == (19, first_ms + 190)

@@ -4,6 +4,10 @@ The result is the first stored record at or after the log start whose timestamp 
 aborted records count. The index gives only a lower bound, because its timestamps include removed records and a batch
 header may claim more than its records have. So a search reads batches from there on until it finds the record.
 
+A batch without a maximum timestamp is indexed under the time at which it was stored. Nodes fill that field in, but
+stored batches of sarama before 1.45.1 lack it. If their producer's clock was ahead, the index leads past the record,
+so a search steps back over such batches for as long as they have a match.
+
 A batch that is lost or cannot be decoded counts as a match, so that a reader meets its error instead of skipping it.
 
 Invariant: a step reads about STEP_BYTES, and a search ends by its deadline. What it has learned by then is kept
@@ -30,6 +34,7 @@ from corgi.core.state.index import Entry, PartitionLog
 from corgi.core.state.time_bounds import TimeBounds
 
 NEWEST = -1  # in place of a time: the first of the records with the highest timestamp
+NO_TIME = -1
 SEARCHES_MAX = 20_000  # running searches per client
 STEP_BYTES = 48 * KIB  # about a millisecond of work with small records
 BATCH_COST_BYTES = KIB  # charged for a batch of which only the header is read
@@ -118,6 +123,7 @@ class _Search:
         self._end = log.end
         self._done: Callable[[Found], None] | None = done
         self._waiting = True
+        self._is_dated = False  # the match is in a batch with a maximum timestamp
         self._scan = self._newest() if time_ms == NEWEST else self._first(time_ms, time_ms)
 
     def value_ready(self) -> None:
@@ -153,10 +159,11 @@ class _Search:
             return Found(OK, self._end)
         last = log.entry(log.count - 1)
         found = yield from self._first(last.max_timestamp, last.max_timestamp)
-        if found.error or found.time_ms >= 0:
+        if found.error or self._is_dated:
             return found
-        found = yield from self._read_from(last.base_offset, None, 0, None)
-        return found if found.error else (yield from self._first(max(0, found.time_ms), None))
+        in_last = yield from self._read_from(last.base_offset, None, 0, None)
+        found = in_last if in_last.error else (yield from self._first(max(0, in_last.time_ms), None))
+        return found if found.error or found.time_ms >= in_last.time_ms else in_last
 
     def _first(self, from_ms: int, enough_ms: int | None) -> Scan:
         """Skip the prefix that is known to be older than ``from_ms``, and read the rest."""
@@ -166,7 +173,32 @@ class _Search:
         bound_ms = log.entry(i - 1).max_timestamp if i else -1
         if log.time_bounds is not None and (known := log.time_bounds.older_than(from_ms))[0] > position:
             position, bound_ms = known
-        return (yield from self._read_from(position, bound_ms, from_ms, enough_ms))
+        found = yield from self._read_from(position, bound_ms, from_ms, enough_ms)
+        if found.error or enough_ms is None or self._is_dated:
+            return found
+        return (yield from self._step_back(found, enough_ms))
+
+    def _step_back(self, found: Found, from_ms: int) -> Scan:
+        """Return the first match in the batches without a maximum timestamp that directly precede ``found``."""
+        position, distance = min(found.offset, self._end), 1
+        while position > self._log.start:
+            probe = Offset(max(self._log.start, position - distance))
+            read = yield from self._batch_at(probe, NO_TIME)
+            if isinstance(read, Found):
+                return read if read.error else found
+            if read is None or read[0].base_offset >= position:  # a gap in the offsets
+                if probe == self._log.start:
+                    break
+                distance *= 2
+                continue
+            entry, batch = read
+            is_undated = parse_header(batch).max_timestamp < 0
+            matches = [Found(OK, *one) for one in self._times(entry, batch) if one[1] >= from_ms] if is_undated else []
+            if not matches:
+                break
+            found, position, distance = matches[0], entry.base_offset, 1
+            yield False
+        return found
 
     def _read_from(self, position: Offset, bound_ms: int | None, from_ms: int, enough_ms: int | None) -> Scan:
         """Return the first record that reaches ``enough_ms``. With None, return the newest that reaches ``from_ms``.
@@ -182,11 +214,13 @@ class _Search:
             if bound_ms is not None and entry.base_offset > position:
                 bound_ms = max(bound_ms, min(from_ms - 1, entry.max_timestamp))  # for the batches skipped in a chunk
             newest_ms = parse_header(batch).max_timestamp
-            if newest_ms >= from_ms:
+            if newest_ms >= from_ms or newest_ms < 0:
+                is_dated = newest_ms >= 0
                 work += entry.length
                 newest_ms = -1
                 for offset, time_ms in self._times(entry, batch):
                     if enough_ms is not None and time_ms >= enough_ms:
+                        self._is_dated = is_dated
                         return Found(OK, offset, time_ms)
                     if time_ms >= from_ms:
                         best, from_ms = Found(OK, offset, time_ms), time_ms + 1
