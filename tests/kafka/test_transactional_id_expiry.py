@@ -1,6 +1,7 @@
 """Expiry of transactional IDs: by age, by number, and what their producers see afterwards."""
 
 import pytest
+from kafka_world import request
 from transactional_producer import Producer, node_at
 
 from corgi.base import levels
@@ -137,3 +138,20 @@ def test_surplus_fences_last_a_day(world, monkeypatch):
     assert fenced_ids(world) == set(ids)
     leap(world, 0.2 * DAY_S)
     assert fenced_ids(world) == set(ids[-2:])
+
+
+@pytest.mark.parametrize(
+    ("software", "codes"),
+    [
+        ("librdkafka", [Code.NONE, Code.UNKNOWN_PRODUCER_ID]),
+        ("apache-kafka-java", [Code.INVALID_PRODUCER_ID_MAPPING] * 2),
+    ],
+)
+def test_transaction_that_begins_with_offsets_gets_codes_that_renew_its_expired_id(world, software, codes):
+    producer = commit_one(world, Producer(world))
+    producer.client.call(request(18, 3)(client_software_name=software, client_software_version="2.16.0"))
+    leap(world, 8 * DAY_S)
+    assert [producer.add_offsets("group"), *producer.move("group", "a", {0: 1})] == codes
+    assert producer.end(commit=False) == Code.INVALID_PRODUCER_ID_MAPPING
+    assert stored_ids(world) == set(), "nothing was begun"
+    assert continued(producer).error_code == 0

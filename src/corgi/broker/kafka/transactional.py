@@ -87,6 +87,15 @@ def _recovers_only_from_fencing(call: AnyCall) -> bool:
     return STREAMS_CLIENT in call.client_id or call.session.renewal is Renewal.UNKNOWN
 
 
+def renews_after_offsets(call: AnyCall, code: Code) -> bool:
+    """Return whether the code means an expired ID, and the client is librdkafka.
+
+    It aborts after UNKNOWN_PRODUCER_ID for its offsets, and renews its ID when that abort is refused. It sends no
+    abort unless AddOffsetsToTxn has succeeded, and the usual code for its offsets is fatal.
+    """
+    return code == Code.INVALID_PRODUCER_ID_MAPPING and call.session.renewal is Renewal.IN_ABORT
+
+
 def renewal_of(software_name: str, software_version: str) -> Renewal:
     """Classify a client library. Some wrappers of librdkafka put their own version before the library's."""
     if software_name.startswith("confluent-kafka") or "rdkafka" in software_name + software_version:

@@ -2,6 +2,9 @@
 
 It begins the transaction if none is open. Nothing about the group is recorded here: TxnOffsetCommit names the offsets,
 and extends the transaction to the Paxos groups that store them.
+
+librdkafka never renews an expired transactional ID after an error here. So it gets success, and its TxnOffsetCommit
+gets the error.
 """
 
 from __future__ import annotations
@@ -9,7 +12,8 @@ from __future__ import annotations
 from corgi.base.auth.access import Kind, Operation
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64
-from corgi.broker.kafka.transactional import PATIENCE_MS, code_for_producer
+from corgi.broker.kafka.errors import Code
+from corgi.broker.kafka.transactional import PATIENCE_MS, code_for_producer, renews_after_offsets
 from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.record_checks import OPEN_OR_NEXT
 from corgi.wire.transaction_messages import OpenTransaction
@@ -41,7 +45,8 @@ async def handle(call: Call[Request]) -> Response:
         request.name, request.producer_id, request.producer_epoch, OPEN_OR_NEXT, (), (), 0, PATIENCE_MS
     )
     error = await error_number_of(call.context.services.transactions.transactions.begin(message))
-    return Response(0, await code_for_producer(call, error, _FENCED_SINCE))
+    code = await code_for_producer(call, error, _FENCED_SINCE)
+    return Response(0, Code.NONE if renews_after_offsets(call, code) else code)
 
 
 API = Api(25, "AddOffsetsToTxn", (0, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -21,7 +21,7 @@ from corgi.broker.kafka.api import NEVER, Api, Call, bodies
 from corgi.broker.kafka.apis.offset_commit import DoneTopic, results_in_order
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.broker.kafka.errors import Code, group_code_of
-from corgi.broker.kafka.transactional import PATIENCE_MS, code_for_producer
+from corgi.broker.kafka.transactional import PATIENCE_MS, code_for_producer, renews_after_offsets
 from corgi.broker.service.waits import error_number_of, for_each
 from corgi.broker.transactions.record_checks import OPEN_ONE, OPEN_OR_NEXT
 from corgi.core.state.transaction_rules import CHECKPOINTS_MAX
@@ -139,7 +139,8 @@ class _Staging:
         if error in _OF_GROUPS:
             return _code_of(error)
         timed_out = Code.TRANSACTION_ABORTABLE if self._call.version >= _ABORTABLE else Code.UNKNOWN_PRODUCER_ID
-        return await code_for_producer(self._call, error, _FENCED_SINCE, timed_out)
+        code = await code_for_producer(self._call, error, _FENCED_SINCE, timed_out)
+        return Code.UNKNOWN_PRODUCER_ID if renews_after_offsets(self._call, code) else code
 
     async def _checkpoints(self, units: Sequence[Unit]) -> tuple[Checkpoint, ...]:
         """Transfer the partitions, and return the checkpoints of those that the member owns."""
