@@ -2,6 +2,7 @@
 
 import numpy as np
 
+from corgi.base.batch_digests import NO_DIGEST
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, Slot, TopicId
 from corgi.base.limits import PRODUCER_WINDOW
 from corgi.broker.key_index.memtable import MEMTABLE_POSTINGS, Memtable
@@ -89,7 +90,7 @@ def producers(count: int) -> object:
     found = {FIRST + number: Producer(0) for number in range(count)}
     for number, producer in enumerate(found.values()):
         for sequence in range(1000, 1001 + PRODUCER_WINDOW):
-            producer.remember(sequence, 0, Offset(FIRST), NOW_MS + number)
+            producer.remember(sequence, 0, Offset(FIRST), NOW_MS + number, NO_DIGEST)
     return found
 
 

@@ -35,7 +35,7 @@ def bytes_of(build: Builder, count: int) -> int:
         (structures.aborted, 2_000, 36),
         (structures.settled, 500_000, 0.15),
         (structures.retries, 2_000, 36),
-        (structures.producers, 500, 450),
+        (structures.producers, 500, 650),
         (structures.timers, 1_000, 49),
         (structures.dedup_ids, 1_000, 58),
     ],

@@ -22,7 +22,7 @@ from corgi.core.state.settled import FULL, PIECE, Settled
 
 PARTITION_BYTES = 700
 BLOCK_BYTES = 700  # of an index, without its entries
-PRODUCER_BYTES = 400  # in one partition
+PRODUCER_BYTES = 600  # in one partition
 PRODUCER_NAME_BYTES = 200
 ABORTED_BYTES = 33
 ABORTING_PRODUCER_BYTES = 190

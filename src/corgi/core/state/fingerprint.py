@@ -52,7 +52,7 @@ _DERIVED = frozenset(  # caches and indexes
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 # So that the states of earlier releases keep their fingerprints.
 _OMITTED_IF_EMPTY = frozenset(
-    {"committed_ms", "deleted_names", "endings", "idle_from_ms", "reset_numbers", "written_ms"}
+    {"committed_ms", "deleted_names", "digests", "endings", "idle_from_ms", "reset_numbers", "written_ms"}
 )
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 

@@ -17,6 +17,7 @@ from corgi.base.batch import (
     MAGIC,
     parse_header,
 )
+from corgi.base.batch_digests import DIGEST_FROM, DIGEST_TO, digest_of, is_stated
 from corgi.base.command import NO_WRITER, Buffer
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.directory import EMPTY
@@ -187,7 +188,8 @@ class GroupState:
         if producer_id >= 0:
             producer = log.producers.get(producer_id)
             # Fast path: the next batch of a known producer needs no sequence check.
-            if producer is None or producer.next_sequence != first or producer.epoch != epoch:
+            is_next = producer is not None and producer.next_sequence == first and producer.epoch == epoch
+            if not is_next and not _has_reused(log, producer, memoryview(value)[at : at + length]):
                 expired = producer_id < self.producers_expired_below
                 answer, producer = judge(producer, epoch, first, delta, expired=expired)
                 if answer is not None:
@@ -204,7 +206,8 @@ class GroupState:
         base_offset = log.append(self.applied, at, length, count, time_ms, self.epoch)
         if producer is not None:
             grown = producer if self.before_change is None else producer.copy()  # a snapshot may hold the old one
-            grown.remember(first, delta, base_offset, self.elapsed_ms)
+            digest = value[at + DIGEST_FROM : at + DIGEST_TO] if self.level >= levels.BATCH_DIGESTS else b""
+            grown.remember(first, delta, base_offset, self.elapsed_ms, digest)
             log.producers[producer_id] = grown
         self.stored += 1
         return new(AppendResult, (errors.OK, base_offset))
@@ -238,14 +241,17 @@ class GroupState:
             return _NO_TRANSACTION, False
         known = log.producers.get(producer_id)
         expired = introduces or producer_id < self.producers_expired_below
-        answer, producer = judge(known, epoch, first, delta, expired=expired)
+        header = value[at : at + HEADER_BYTES]
+        is_reused = known is not None and known.has_reused(epoch, first, delta, header)
+        answer, producer = (None, known) if is_reused else judge(known, epoch, first, delta, expired=expired)
         if answer is not None or producer is None:
             return answer or _CORRUPT, answer is not None and not answer.error
         self.touch(log)
         if self._undo is not None:
             self._undo.append(_producer_before(log, producer_id))
         grown = producer if self.before_change is None else producer.copy()
-        grown.remember(first, delta, _NOWHERE, self.elapsed_ms)  # its records have no single base offset
+        digest = digest_of(header) if self.level >= levels.BATCH_DIGESTS else b""
+        grown.remember(first, delta, _NOWHERE, self.elapsed_ms, digest)  # its records have no single base offset
         log.producers[producer_id] = grown
         return AppendResult(errors.OK, _NOWHERE), False
 
@@ -662,10 +668,26 @@ def _answer_when_closed(log: PartitionLog | None, value: Buffer, at: int, length
         return _CORRUPT
     _, _, _, delta, _, producer_id, epoch, first, _ = _BATCH(value, at)
     producer = log.producers.get(producer_id)
-    if producer is None or producer.epoch != epoch:
+    if producer is None or producer.epoch != epoch or _has_reused(log, producer, memoryview(value)[at : at + length]):
         return _FROZEN
     offset = producer.offset_of(first, delta)
     return _FROZEN if offset is None else AppendResult(errors.OK, offset)
+
+
+def _has_reused(log: PartitionLog, producer: Producer | None, batch: memoryview) -> bool:
+    """Return whether a batch is new although its sequences are not.
+
+    KafkaJS also reuses those of a failed `send` when it repeats the aborted transaction, with the same records.
+    """
+    if producer is None:
+        return False
+    _, _, attributes, delta, _, producer_id, epoch, first, _ = _BATCH(batch)
+    if producer.has_reused(epoch, first, delta, batch):
+        return True
+    if not (attributes & ATTRIBUTE_TRANSACTIONAL and producer.digests and is_stated(digest_of(batch))):
+        return False
+    offset = producer.offset_of(first, delta) if epoch == producer.epoch else None
+    return offset is not None and log.transactions is not None and log.transactions.hides(producer_id, offset)
 
 
 def _producer_before(log: PartitionLog, producer_id: int) -> Undo:

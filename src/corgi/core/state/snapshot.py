@@ -32,6 +32,7 @@ from corgi.core.state.machine import Machine
 from corgi.core.state.nodes import Nodes, View
 from corgi.core.state.outcomes import Outcome
 from corgi.core.state.partition_transactions import Aborted
+from corgi.core.state.producers import Producer
 from corgi.core.state.queue_transaction_snapshot import CapturedQueueTransactions
 from corgi.core.state.schedules import Schedule
 from corgi.core.state.settled import Settled, encode_piece
@@ -54,6 +55,7 @@ from corgi.core.state.snapshot_sections import (
     SettledSectionOfLevel11,
     StateSection,
     StoredProducer,
+    StoredProducerWithDigests,
     StoredProducerWithHoles,
     TransactionsSection,
     TransactionsSectionOfLevel9,
@@ -335,6 +337,14 @@ def _window_sections(origin: int, settled: int, outcomes: list[Outcome]) -> Iter
         yield SectionKind.WINDOW, [_encode(WindowSection(origin, settled, some))]
 
 
+def _stored_producer(number: int, producer: Producer) -> StoredProducer:
+    """Return a producer in the oldest form that holds it."""
+    fields = (number, producer.epoch, producer.next_sequence, producer.log_time_ms, list(producer.window))
+    if producer.digests:
+        return StoredProducerWithDigests(*fields, producer.holes, producer.digests)
+    return StoredProducerWithHoles(*fields, producer.holes) if producer.holes else StoredProducer(*fields)
+
+
 def _partition_sections(log: FrozenLog) -> Iterator[Section]:
     partition = PartitionSection(
         log.topic, log.partition, log.start, log.end, log.epoch, log.version, log.batch_bytes_max, log.batches,
@@ -348,12 +358,7 @@ def _partition_sections(log: FrozenLog) -> Iterator[Section]:
         partition = PromotedPartitionSection(**msgspec.structs.asdict(partition), promoted_at=log.promoted_at)
     yield SectionKind.PARTITION, [_encode(partition)]
     for first in range(0, len(log.producers), PIECE):
-        some = [
-            StoredProducerWithHoles(number, p.epoch, p.next_sequence, p.log_time_ms, list(p.window), p.holes)
-            if p.holes
-            else StoredProducer(number, p.epoch, p.next_sequence, p.log_time_ms, list(p.window))
-            for number, p in log.producers[first : first + PIECE]
-        ]
+        some = [_stored_producer(*one) for one in log.producers[first : first + PIECE]]
         yield SectionKind.PRODUCERS, [_encode(some)]
     for block in log.blocks:
         codes = block.offsets.typecode.encode(), block.slots.typecode.encode()

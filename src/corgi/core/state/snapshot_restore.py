@@ -43,7 +43,7 @@ from corgi.core.state.snapshot_sections import (
     SectionKind,
     SettledSectionOfLevel11,
     StateSection,
-    StoredProducerWithHoles,
+    StoredProducerWithDigests,
     TransactionsSectionOfLevel9,
     WindowSection,
     from_little_endian,
@@ -251,7 +251,7 @@ class Restorer:
         self.partitions[frozen.topic, frozen.partition] = frozen
         self._wanted = [(frozen, section.producers, section.blocks)]
 
-    def _take_producers(self, section: list[StoredProducerWithHoles]) -> None:
+    def _take_producers(self, section: list[StoredProducerWithDigests]) -> None:
         producers = self._wanted[0][0].producers
         for one in section:
             producer = Producer(one.epoch)
@@ -259,6 +259,7 @@ class Restorer:
             producer.log_time_ms = one.log_time_ms
             producer.window = array("q", one.window)
             producer.holes = one.holes
+            producer.digests = one.digests
             producers.append((one.producer_id, producer))
 
     def _check_last(self) -> None:
@@ -295,7 +296,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TRANSACTIONS: (TransactionsSectionOfLevel9, Restorer._take_transactions),
     SectionKind.QUEUE_TRANSACTIONS: (QueueTransactionSection, Restorer._take_queue_transactions),
     SectionKind.PARTITION: (PromotedPartitionSection, Restorer._take_partition),
-    SectionKind.PRODUCERS: (list[StoredProducerWithHoles], Restorer._take_producers),
+    SectionKind.PRODUCERS: (list[StoredProducerWithDigests], Restorer._take_producers),
 }
 _DECODERS = {kind: msgspec.msgpack.Decoder(form) for kind, (form, _) in _TAKERS.items()}  # at import: threads use them
 

@@ -132,6 +132,12 @@ class StoredProducerWithHoles(StoredProducer, frozen=True, array_like=True):
     holes: tuple[tuple[int, int], ...] = ()
 
 
+class StoredProducerWithDigests(StoredProducerWithHoles, frozen=True, array_like=True):
+    """Written only for a producer with a batch from levels.BATCH_DIGESTS on."""
+
+    digests: bytes = b""
+
+
 class LogTimeSection(NamedTuple):
     was_ms: int
     marks: list[tuple[int, int]]

@@ -102,6 +102,7 @@ def _grown(known: Producer, first: int, after: int, offset: Offset, log_time_ms:
     if first > known.next_sequence:
         holes.append((known.next_sequence, first))
         del producer.window[:]  # the window may contain only consecutive batches
+        producer.digests = b""
     if first >= known.next_sequence:
         producer.remember(first, after - first - 1, offset, log_time_ms)
     parts = [part for low, high in holes for part in ((low, min(high, first)), (max(low, after), high))]
