@@ -25,6 +25,7 @@ async def test_copies_of_colocated_topics_stay_colocated(target_groups: int) -> 
             await source.nodes.set_groups(6)
             await target.nodes.set_groups(target_groups)
             await source.topics.create("jobs", partitions=4, queues=True)
+            await source.topics.trim("t", before="latest")  # colocated topics grow only while they are empty
             for topic in TOPICS:
                 await source.topics.alter(topic, partitions=5)
                 await world.fill(topic, 2, partition=4)
@@ -39,3 +40,17 @@ async def test_copies_of_colocated_topics_stay_colocated(target_groups: int) -> 
         first, second = [(await info_of(target._shell, topic)).groups for topic in TOPICS]
         assert (first, len(set(first))) == (second, target_groups)
         assert (await target.queues.list("jobs", group="workers")).total == 7
+
+
+async def test_copy_of_a_table_grows_with_its_source() -> None:
+    async with two_clusters(native=True) as world:
+        await world.source.topics.create("t")
+        await world.source.publish("t", b"state", key="k")
+        async with world.mirror():
+            await world.caught_up("t")
+        await world.source.topics.alter("t", partitions=3)
+        await world.source.topics.alter("t", cleanup="compact")
+        await world.source.publish("t", b"state", key="other", partition=2)
+        async with world.mirror():
+            await world.caught_up("t")
+        assert [(await world.target.get("t", key)).value for key in ("k", "other")] == [b"state"] * 2

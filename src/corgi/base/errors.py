@@ -32,7 +32,7 @@ Code = Literal[
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
-    "unknown-job", "too-many-steps", "invalid-step", "name-in-use",
+    "unknown-job", "too-many-steps", "invalid-step", "name-in-use", "ambiguous-key",
     "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "topic-full", "store-moving",
     "job-failed", "result-expired", "no-worker",
 ]  # fmt: skip
@@ -215,6 +215,8 @@ _ROWS: tuple[ErrorKind, ...] = (
               "correct the function, and then retry the job's dead letter"),
     ErrorKind(157, "name-in-use", False, "Another job of the topic has this name.",
               "choose another name; this one is free once that job's result has expired"),
+    ErrorKind(159, "ambiguous-key", False, "A table's partitions do not show which message of the key is the newest.",
+              "publish the key's value or a tombstone again; to repair all keys, copy the table: see docs/guides/topics.md"),
     ErrorKind(160, "object-unavailable", False, "Old messages cannot be read from object storage at the moment.",
               "try again later; for the cause, see: corgi store status"),
     ErrorKind(161, "store-unusable", False, "The object store cannot be reached, looks empty, or belongs to another copy of the cluster.",

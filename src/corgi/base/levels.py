@@ -136,6 +136,7 @@ WAITING_JOBS = Level(11)  # a node can query another for the waiting jobs of a c
 BATCH_DIGESTS = Level(11)  # a producer's batch is a duplicate only if a digest of its records agrees too
 RELAYED_READS = Level(11)  # a node reads a Paxos group that it does not host, for a Kafka client
 KEY_LIMITS = Level(11)  # a key can have limits of its own
+STARTED_GROUPS = Level(11)  # nodes query which consumer groups have started a topic
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

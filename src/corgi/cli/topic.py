@@ -228,7 +228,7 @@ def alter(
     Parameters
     ----------
     partitions
-        The new partition count. Changing it maps keys to different partitions.
+        The new partition count. It moves keys, so a compacted or colocated topic must be empty.
     cleanup
         How messages are deleted; see corgi topic create.
     availability

@@ -146,7 +146,8 @@ def _consumers(driver: Driver) -> Iterator[Sample]:
     node = driver.node
     topics = node.meta.topics
     names = {number: topic.name for number, topic in topics.by_id.items()}
-    for group, topic, messages, behind_s in lags(node.groups, names, node.wall_ms(), node.elapsed_ms):
+    started = node.services.started_groups.of
+    for group, topic, messages, behind_s in lags(node.groups, names, node.wall_ms(), node.elapsed_ms, started):
         labels = (("group", group), ("topic", topic))
         yield Sample("consumer_lag", messages, labels)
         yield Sample("consumer_behind_seconds", behind_s, labels)

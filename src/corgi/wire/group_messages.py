@@ -50,6 +50,7 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
         slices: The number of slices per partition, 1 to 256.
         owned: The held units with their owner epochs, or None if unchanged since the last heartbeat.
         skips_queues: Assign no topic with queues, as when a topic of this name has been created again.
+        out_of_order: It may finish messages out of order, so Kafka's consumers cannot share its topics.
     """
 
     TYPE: ClassVar[int] = 15
@@ -65,6 +66,7 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
     owned: tuple[tuple[TopicId, int, int, int], ...] | None = None
     leave: bool = False
     skips_queues: bool = False
+    out_of_order: bool = False
 
     def check(self) -> None:
         _check_group(self.group)

@@ -571,6 +571,7 @@ class Deliver(WireMessage, frozen=True, array_like=True, gc=False):
 
     These are all the batches visible to the subscriber from offset ``start`` on. ``start`` is -1 if not reported.
     ``filter`` is that of the subscriber's consumer group, if it has one. The subscriber applies it.
+    ``passed`` is the offset after the markers and aborted batches that follow these batches, or -1.
     """
 
     TYPE: ClassVar[int] = 240
@@ -579,6 +580,7 @@ class Deliver(WireMessage, frozen=True, array_like=True, gc=False):
     lengths: tuple[int, ...]
     start: Offset = Offset(-1)
     filter: str = ""
+    passed: Offset = Offset(-1)
 
 
 class SubscriptionEnded(WireMessage, frozen=True, array_like=True, gc=False):

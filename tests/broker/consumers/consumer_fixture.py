@@ -52,8 +52,9 @@ class ConsumerFixture:
 class Member:
     """A member that sends heartbeats to the current coordinator. It releases revoked units at once unless ``busy``."""
 
-    def __init__(self, world: ConsumerFixture, name: str, *, busy: bool = False) -> None:
+    def __init__(self, world: ConsumerFixture, name: str, *, busy: bool = False, out_of_order: bool = False) -> None:
         self.world = world
+        self.out_of_order = out_of_order
         self.name = name
         self.busy = busy
         self.connections: dict[NodeId, Connection] = {}
@@ -65,8 +66,9 @@ class Member:
     def beat(self) -> None:
         owned = tuple((self.world.topic, p, 0, one.owner_epoch) for p, one in self.held.items())
         message = g.GroupHeartbeat(
-            GROUP, self.name, self.epoch, ("t",), session_ms=SESSION_MS, rebalance_ms=60_000, owned=owned
-        )
+            GROUP, self.name, self.epoch, ("t",), session_ms=SESSION_MS, rebalance_ms=60_000, owned=owned,
+            out_of_order=self.out_of_order,
+        )  # fmt: skip
         for node in sorted(self.world.cluster.nodes):
             reply = self.world.call(node, message, self.connections.setdefault(node, Connection()))
             if reply is None or not isinstance(reply, g.GroupHeartbeatReply):

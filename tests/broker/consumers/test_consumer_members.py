@@ -33,7 +33,6 @@ from corgi.wire import group_messages as g
 from coroutines import start, without_error
 from effort import cases
 from fake_connection import Connection
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -323,21 +322,47 @@ def test_transaction_waits_for_the_first_heartbeat_after_a_failover(world: Consu
     assert one.commit(regained, current, in_transaction=True) == ""
 
 
-@pytest.mark.known_issue("kafka-consumer-repeats-finished-messages")
-def test_successor_of_a_native_member_skips_its_finished_messages(world: ConsumerFixture) -> None:
-    native, kafka = Member(world, "native"), KafkaMember(world, "kafka")
-    rounds(3, native)
-    unfinished, finished = Offset(3), range(4, 10)
-    ranges = ((finished.start, finished.stop),)
-    entry = g.CommitEntry(world.topic, 0, 0, native.held[0].owner_epoch, -1, unfinished, ranges)
+def finish_ahead(world: ConsumerFixture, native: Member, ranges: g.Ranges) -> None:
+    entry = g.CommitEntry(world.topic, 0, 0, native.held[0].owner_epoch, -1, Offset(3), ranges)
     assert not any(world.call(world.any(), g.Commit(GROUP, native.name, 2_000, (entry,))).entries)
-    vanish(native)
+
+
+@pytest.mark.parametrize("is_classic", [False, True])
+def test_kafka_consumer_cannot_succeed_a_member_that_finished_ahead(world: ConsumerFixture, is_classic: bool) -> None:
+    def refusal() -> str:
+        kafka = KafkaMember(world, "kafka")
+        if is_classic:
+            return code(kafka._at_coordinator(lambda node, done: _join(world, node, done)).error)
+        for _ in range(3):
+            kafka.beat()
+            if kafka.error:
+                assert 0 not in kafka.held
+                return kafka.error
+        assert kafka.held[0] == 3
+        return ""
+
+    for ranges, expected in ((((4, 10),), "inconsistent-protocol"), ((), "")):
+        native = Member(world, f"native-{len(ranges)}")
+        rounds(3, native)
+        finish_ahead(world, native, ranges)
+        vanish(native)
+        world.cluster.run(5.0)
+        assert refusal() == expected
+
+
+@pytest.mark.parametrize("kafka_is_first", [False, True])
+def test_kafka_consumers_do_not_mix_with_members_out_of_order(world: ConsumerFixture, kafka_is_first: bool) -> None:
+    native, kafka = Member(world, "native", out_of_order=True), KafkaMember(world, "kafka")
+    first, second = (kafka, native) if kafka_is_first else (native, kafka)
+    rounds(3, first)
+    rounds(3, second, first)
+    assert (len(first.held), second.error) == (PARTITIONS, "inconsistent-protocol")
+    vanish(first)
+    second.beat()
+    assert second.error == "unsettled"
     world.cluster.run(5.0)
-    rounds(3, kafka)
-    assert kafka.held
-    received = range(kafka.held[0], finished.stop) if 0 in kafka.held else ()
-    assert unfinished in received or 0 not in kafka.held
-    expect([offset for offset in received if offset in finished], [])
+    rounds(3, second)
+    assert len(second.held) == PARTITIONS
 
 
 def test_reset_reaches_active_members(world: ConsumerFixture) -> None:

@@ -1,4 +1,4 @@
-"""Partitions that are added after a consumer group has started, or after a table has been filled."""
+"""Partitions that are added after a consumer group has started, and markers that retention deletes."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from corgi import CorgiError
 from corgi.broker.consumers.lags import lags
 from corgi.broker.consumers.owners import Owners
 from corgi.client.consume.partitions.start_offsets import StartOffsets
-from suites.known_issues import expect
+from queue_transaction_support import OpenTransaction
 
 PARTITIONS = 3
 NEW = [(0, b"new"), (1, b"new"), (2, b"new")]
@@ -31,6 +31,13 @@ async def handle_all(mq, name, **options):
     handled, options = [], {"start": "latest", **options}
     await mq.run(lambda one: handled.append((one.partition, one.value)), name, group=name, until_idle=True, **options)
     return sorted(handled)
+
+
+async def expire_all(mq, name):
+    await mq.topics.alter(name, retention_ms=1_000)
+    await asyncio.sleep(60)
+    assert await mq.topics.offsets(name, "earliest") == await mq.topics.offsets(name, "latest")
+    await mq.topics.alter(name, retention_ms=None)
 
 
 def stall_start_lookups(patch):
@@ -127,37 +134,58 @@ async def test_lag_of_a_stopped_group_includes_added_partitions(mq, name, option
     assert (await mq.groups.describe(name)).lag == PARTITIONS
 
 
-@pytest.mark.known_issue("lag-metric-omits-added-partitions")
-async def test_lag_metric_of_a_stopped_group_includes_added_partitions(mq, name, virtual_cluster):
-    await start_group(mq, name)
-    await mq.topics.alter(name, partitions=PARTITIONS)
-    await publish_to_each(mq, name, b"new")
-    node = virtual_cluster.nodes.process_of(1).node
-    names = {number: topic.name for number, topic in node.meta.topics.by_id.items()}
-    [lag] = lags(node.groups, names, node.wall_ms(), node.elapsed_ms)
-    expect(lag.messages, PARTITIONS)
-
-
-@pytest.mark.known_issue("grown-table-hides-keys")
-async def test_get_finds_keys_from_before_a_table_grew(mq, name):
-    keys = [f"meter-{number}" for number in range(10)]
-    await mq.topics.create(name, kind="table", partitions=2)
-    await mq.publish_many(name, [(key, b"state") for key in keys])
-    await mq.topics.alter(name, partitions=PARTITIONS)
-    expect([key for key in keys if await mq.get(name, key) is None], [])
-
-
 @pytest.mark.long
-@pytest.mark.known_issue("expired-marker-is-reported-as-lost")
-async def test_deleted_transaction_marker_is_not_reported_as_unread(real_mq, name, caplog):
-    mq = real_mq
-    await mq.topics.create(name, partitions=PARTITIONS)
-    async with mq.atomic() as tx:
-        for partition in range(PARTITIONS):
-            tx.publish(name, b"new", partition=partition)
-    assert tx.receipt.two_phase
-    assert await handle_all(mq, name, start="earliest", semantics="exactly_once") == NEW
-    await mq.topics.trim(name, before="latest")
-    await publish_to_each(mq, name, b"new")
-    assert await handle_all(mq, name) == NEW
-    expect([text for text in caplog.messages if "retention deleted" in text], [])
+@pytest.mark.parametrize(
+    "settings", [{}, pytest.param({"replicas": 3}, marks=pytest.mark.virtual_cluster(nodes=5, groups=5))]
+)
+async def test_lag_metric_of_a_stopped_group_includes_added_partitions(mq, name, virtual_cluster, settings):
+    async def scraped():
+        await asyncio.sleep(1)
+        total = 0
+        for number in virtual_cluster.nodes.members:
+            node = virtual_cluster.nodes.process_of(number).node
+            names = {number: topic.name for number, topic in node.meta.topics.by_id.items()}
+            found = lags(node.groups, names, node.wall_ms(), node.elapsed_ms, node.services.started_groups.of)
+            total += sum(lag.messages for lag in found)
+        return total
+
+    await mq.topics.create(name, **settings)
+    await handle_all(mq, name)
+    await mq.topics.alter(name, partitions=5)
+    await publish_to_each(mq, name, b"new", 5)
+    await scraped()  # a node without the first partition queries it for the next scrape
+    assert await scraped() == 5
+    await handle_all(mq, name)
+    assert await scraped() == 0
+
+
+@pytest.mark.parametrize("ends_aborted", [False, True])
+@pytest.mark.parametrize("semantics", ["exactly_once", "at_least_once", "at_most_once"])
+async def test_deleted_transaction_marker_is_not_reported_as_unread(mq, name, caplog, semantics, ends_aborted):
+    await mq.topics.create(name)
+    transaction = OpenTransaction(mq)
+    await transaction.publish(name, b"key", value=b"old")
+    await transaction.commit()
+    if ends_aborted:
+        assert await handle_all(mq, name, start="earliest") == [(0, b"old")]
+        transaction = OpenTransaction(mq)
+        await transaction.publish(name, b"key")
+        await transaction.abort()
+    await handle_all(mq, name, start="earliest", semantics=semantics)
+    await expire_all(mq, name)
+    await mq.publish(name, b"new")
+    assert await handle_all(mq, name) == [(0, b"new")]
+    assert [text for text in caplog.messages if "retention deleted" in text] == []
+
+
+async def test_deleted_message_after_a_marker_is_reported_as_unread(mq, name, caplog):
+    await mq.topics.create(name)
+    transaction = OpenTransaction(mq)
+    await transaction.publish(name, b"key")
+    await transaction.commit()
+    await handle_all(mq, name, start="earliest")
+    await mq.publish(name, b"lost")
+    await expire_all(mq, name)
+    await mq.publish(name, b"new")
+    assert await handle_all(mq, name) == [(0, b"new")]
+    assert "retention deleted offsets 2 to 2" in caplog.text

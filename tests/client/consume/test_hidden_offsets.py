@@ -42,9 +42,9 @@ async def test_markers_are_not_lag_and_an_empty_group_owns_nothing(mq: corgi.Cor
 
     await mq.run(handle, name, group=name, start="earliest", stop=stop)
     found = await described(mq, name, 0)
-    assert {(unit.member, unit.end - unit.checkpoint) for unit in found.units} == {("", 1)}
+    assert {(unit.member, unit.end - unit.checkpoint) for unit in found.units} == {("", 0)}
     await mq.publish(name, b"z", partition=0)
-    await described(mq, name, 2)
+    await described(mq, name, 1)
 
 
 async def test_replay_batches_end_despite_trailing_markers(mq: corgi.Corgi, name: str) -> None:

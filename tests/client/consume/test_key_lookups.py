@@ -12,7 +12,6 @@ from corgi.broker.service.futures import Future
 from corgi.broker.transactions import decisions
 from corgi.client.consume.partitions.committer import Committer
 from queue_transaction_support import OpenTransaction, create_placed, paxos_groups
-from suites.known_issues import expect
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -153,11 +152,10 @@ def delay_markers(monkeypatch, virtual_cluster, paxos_group, seconds):
     monkeypatch.setattr(decisions, "write_marker", write_marker)
 
 
-@pytest.mark.parametrize(
-    "is_colocated", [True, pytest.param(False, marks=pytest.mark.known_issue("next-owner-reads-a-stale-result"))]
-)
-async def test_next_owner_gets_the_previous_result(virtual_cluster, mq, name, monkeypatch, is_colocated):
-    await mq.topics.create(name, partitions=1)
+@pytest.mark.parametrize("kind", ["stream", "events"])
+@pytest.mark.parametrize("is_colocated", [True, False])
+async def test_next_owner_gets_the_previous_result(virtual_cluster, mq, name, monkeypatch, is_colocated, kind):
+    await mq.topics.create(name, kind=kind, partitions=1)
     table = await create_placed(mq, name, together=is_colocated, kind="table")
     [table_group] = await paxos_groups(mq, table)
 
@@ -183,7 +181,30 @@ async def test_next_owner_gets_the_previous_result(virtual_cluster, mq, name, mo
     second.cancel()
     await asyncio.wait([second])
     assert (await mq.groups.describe(name)).lag == 0
-    expect((await mq.get(table, "van")).value, b"3")
+    assert (await mq.get(table, "van")).value == b"3"
+
+
+@pytest.mark.parametrize("commits", [True, False])
+async def test_open_transaction_delays_only_exactly_once_handlers_that_read_its_keys(mq, name, commits):
+    table = f"{name}.totals"
+    await mq.topics.create(name, partitions=1)
+    await mq.topics.create(table, kind="table", partitions=1)
+    transaction = OpenTransaction(mq)
+    await transaction.publish(table, b"van")
+    await mq.publish_many(name, [("van", b""), ("truck", b"")])
+    read = {}
+
+    async def handle(message):
+        read[message.key] = await mq.get(table, message.key) is not None
+
+    await mq.run(handle, name, group="other", until_idle=True)
+    read.clear()
+    run = asyncio.create_task(mq.run(handle, name, group=name, semantics="exactly_once", until_idle=True))
+    await asyncio.sleep(60)
+    assert read == {b"truck": False}
+    await (transaction.commit() if commits else transaction.abort())
+    await run
+    assert read == {b"truck": False, b"van": commits}
 
 
 async def test_stalled_commit_delays_only_handlers_that_read_its_keys(mq, name, monkeypatch):

@@ -10,6 +10,7 @@ import corgi
 from corgi import CorgiError, Message
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.transport.requests import ask_for, route_of
+from corgi.core.state.topics import Topics
 from corgi.wire.messages import CreateTopic, TopicReply
 from corgi.wire.transaction_messages import Acknowledgement
 from queue_transaction_support import (
@@ -20,7 +21,6 @@ from queue_transaction_support import (
     run_until_drained,
     take_all,
 )
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -89,12 +89,10 @@ async def test_colocated_table_keeps_its_partitions_after_its_input_has_grown(mq
 
     await mq.run(store, "readings", group=GROUP, semantics="exactly_once", start="earliest", until_idle=True)
     assert {(one.partition, one.value) async for one in mq.replay("state")} == {(0, b"0"), (1, b"1")}
-    [warning] = warnings_in(caplog)
-    assert "mq.get" in warning
+    assert not warnings_in(caplog)
 
 
-@pytest.mark.known_issue("colocated-table-is-stale-after-its-input-grows")
-async def test_get_finds_the_newest_result_after_the_input_has_grown(mq):
+async def test_get_finds_the_newest_result_after_the_input_has_grown(mq, monkeypatch):
     await mq.topics.create("readings", partitions=2)
     await mq.topics.create("state", kind="table", partitions=2, colocate_with="readings")
     keys = [f"meter-{n}" for n in range(COUNT)]
@@ -108,8 +106,9 @@ async def test_get_finds_the_newest_result_after_the_input_has_grown(mq):
         return {(await mq.get("state", key)).value for key in keys}
 
     assert await values_after(b"before") == {b"before"}
+    monkeypatch.setattr(Topics, "relatives", lambda *_: [])  # as an earlier release, which let the input grow
     await mq.topics.alter("readings", partitions=3)
-    expect(await values_after(b"after"), {b"after"})
+    assert await values_after(b"after") == {b"after"}
 
 
 async def older_topics(mq, monkeypatch):

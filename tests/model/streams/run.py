@@ -12,6 +12,7 @@ from model.steps import COMMON_STEPS, During, Outage
 from model.streams.rules import GROUPS, OUTPUTS, TOPIC, StreamModel
 from model.streams.steps import (
     STEPS,
+    AddPartition,
     DeleteGroup,
     Finish,
     KillWorker,
@@ -28,7 +29,7 @@ HEARTBEAT_S = 3.0
 # The manual gives these pairs no order: "latest" is resolved before it is used, and workers join and leave gradually.
 UNORDERED = (
     {Publish, Reset}, {Publish, Trim}, {StartWorker, Trim}, {StartWorker, SetFilter}, {StartWorker, DeleteGroup},
-    {StopWorker, DeleteGroup},
+    {StopWorker, DeleteGroup}, {AddPartition, Trim},
 )  # fmt: skip
 
 

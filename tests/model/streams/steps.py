@@ -271,6 +271,8 @@ class Trim(_StreamStep):
 
 
 class AddPartition(_StreamStep):
+    """Colocated topics refuse it once either has messages. While both are empty, markers may still count as such."""
+
     is_repeatable = True
 
     count: int
@@ -280,15 +282,25 @@ class AddPartition(_StreamStep):
         return cls(state.partitions + 1)
 
     def applies(self, state):
-        return state.partitions < self.count <= PARTITIONS_MAX
+        is_decided = not state.has("colocated") or bool(state.log or state.outputs)
+        return is_decided and state.partitions < self.count <= PARTITIONS_MAX
 
     def apply(self, state):
+        if state.has("colocated"):
+            return
         state.partitions = self.count
         for group in state.groups.values():
             group.rebalance()
 
     async def perform(self, run, state):
-        await run.mq.topics.alter(TOPIC, partitions=self.count)
+        is_refused = False
+        try:
+            await run.mq.topics.alter(TOPIC, partitions=self.count)
+        except corgi.CorgiError as error:
+            if error.code != "invalid-argument":
+                raise
+            is_refused = True
+        expect("refusal of more partitions", is_refused, state.has("colocated"))
 
 
 STEPS = (

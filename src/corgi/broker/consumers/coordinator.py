@@ -19,6 +19,7 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, ConsumerGroup, KafkaHeartbeat, Transfer
+from corgi.broker.consumers.mixing import check_mix, finished_ahead
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
 from corgi.broker.consumers.queries import (
     CURSORS,
@@ -108,6 +109,9 @@ class Coordinator(Service):
         if epoch != serial:
             with self._host.driver.only_while(term.refusal):
                 assignment = await self._assignment(term, group, dict(member.shown))
+            if member.is_kafka and (ahead := next((one for one in assignment if one.ranges), None)):
+                self._leave(term, message)
+                raise finished_ahead(name, ahead.name, ahead.partition)
         return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing)
 
     def find(self, name: str) -> ConsumerGroup | None:
@@ -302,6 +306,8 @@ class Coordinator(Service):
         if group is None:
             group = self._new(term, name, None)
         self._check_shares(term, group, message)
+        if not known:
+            check_mix(group, message)
         if group.slices not in (0, message.slices) and (group.members or term.owners.of(name)):
             raise CorgiError(
                 "invalid-argument",

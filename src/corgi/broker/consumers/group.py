@@ -65,8 +65,8 @@ class Member:
     """
 
     __slots__ = (
-        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "is_kafka", "joined_at", "refusal", "replaced",
-        "seen", "serial", "session", "shown", "size", "skips_queues", "stored",
+        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "is_kafka", "joined_at", "out_of_order", "refusal",
+        "replaced", "seen", "serial", "session", "shown", "size", "skips_queues", "stored",
     )  # fmt: skip
 
     def __init__(self, stored: StoredMember, now: float, serial: int) -> None:
@@ -85,6 +85,7 @@ class Member:
         self.epochs: MemberEpochs | None = None
         self.is_kafka = False
         self.skips_queues = False
+        self.out_of_order = False
         self.replaced: frozenset[str] = frozenset()  # earlier members of the same instance, whose units it inherits
 
     def expires_at(self) -> float:
@@ -192,6 +193,7 @@ class ConsumerGroup:
             member.grace_s = max(CLOSED_GRACE_S, 2 * message.heartbeat_ms / 1000)  # it reconnects at a heartbeat
             self.plan_interval_s = message.assignment_interval_ms / 1000
         member.skips_queues = message.skips_queues
+        member.out_of_order = message.out_of_order
         member.heard_at = now
         member.closed_at = None
         member.seen = message.epoch

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain, islice, product
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, Offset, TopicId
@@ -11,6 +11,7 @@ from corgi.base.offset_ranges import count_from
 from corgi.base.part_names import continues_bookkeeping
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.waiting_jobs import waiting_jobs
+from corgi.core.state.cursors import CursorKey
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.transaction_rules import control_batch
 
@@ -29,11 +30,17 @@ class Lag(NamedTuple):
 
 
 def lags(
-    groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int, elapsed_ms: Callable[[GroupId], int]
+    groups: Iterable[PaxosGroup],
+    names: dict[TopicId, str],
+    now_ms: int,
+    elapsed_ms: Callable[[GroupId], int],
+    started: Callable[[TopicId], Collection[str]] = lambda _: (),
 ) -> list[Lag]:
-    """Return the lags, computed from at most ``POSITIONS_MAX`` positions."""
+    """Return the lags, computed from at most ``POSITIONS_MAX`` positions. ``started`` is ``StartedGroups.of``."""
+    led = [group for group in groups if group.replica.leading]
+    positions = chain(_positions(led, names, elapsed_ms), _added_positions(led, started))
     worst: dict[tuple[str, TopicId, int], tuple[int, int]] = {}  # by partition: message count and oldest timestamp
-    for group, log, offset, left in islice(_positions(groups, names, elapsed_ms), POSITIONS_MAX):
+    for group, log, offset, left in islice(positions, POSITIONS_MAX):
         end = _end(log)
         left = max(min(left, end - offset), 0)
         key = group, log.topic, log.partition
@@ -57,8 +64,6 @@ def _positions(
 ) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
     """Yield the consumer group, the partition, the first unprocessed offset, and the number of unprocessed messages."""
     for group in groups:
-        if not group.replica.leading:
-            continue
         machine = group.machine
         for key, cursor in machine.cursors.items():
             log = machine.partitions.get((key.topic, key.partition))
@@ -73,6 +78,19 @@ def _positions(
                 visible = machine.visible_set(name, log)
                 waiting, offset = waiting_jobs(visible, max(settled.floor, log.start), elapsed_ms(group.id))
                 yield name, log, offset, visible.count_open(log.start, log.end) - waiting
+
+
+def _added_positions(
+    groups: Iterable[PaxosGroup], started: Callable[[TopicId], Collection[str]]
+) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
+    """Like ``_positions``, for partitions that were added after a consumer group had stopped."""
+    for group in groups:
+        machine = group.machine
+        for topic, partitions in machine.open_partitions.items():
+            for name, partition in product(started(topic), partitions):
+                log = machine.partitions[topic, partition]
+                if partition and machine.cursors.find(CursorKey(name, topic, partition, 0)) is None:
+                    yield name, log, log.start, log.end - log.start
 
 
 def _end(log: PartitionLog) -> Offset:

@@ -177,6 +177,13 @@ class Owners:
                 self._put(name, unit, None if cursor is None else Cursor(cursor.owner_epoch, cursor.member))
         return not results.errors
 
+    async def with_ranges(self, name: str) -> Partition | None:
+        """Return a partition in which a consumer group has finished messages above its offset. Raises CorgiError."""
+        results = await self._fence.query(CURSORS, cursor_queries(self._topics, name, self.of(name)), QUERY_S)
+        results.check()
+        found = [(row.topic, row.partition) for row in results.all() if row.cursors.get(0, NEW).ranges]
+        return next((one for one in found if one[0] in self._topics.by_id), None)
+
     @property
     def _topics(self) -> Topics:
         return self._host.meta.topics

@@ -272,6 +272,19 @@ def _shares(group: PaxosGroup, names: list[str]) -> Iterator[ShareRecord | None]
         yield ShareRecord(name, kept.version, None if stored is None else dict(stored.settings))
 
 
+def started_in(group: PaxosGroup, topic: TopicId) -> list[str]:
+    """Return the consumer groups that have owned the first partition of a topic, which is in this Paxos group."""
+    cursors = group.machine.cursors.by_partition.get((topic, 0), {})
+    return [name for (name, slice_), cursor in cursors.items() if not slice_ and cursor.owner_epoch]
+
+
+def _started(group: PaxosGroup, topics: list[TopicId]) -> Iterator[tuple[TopicId, str] | None]:
+    for topic in topics:
+        yield None
+        for name in started_in(group, topic):
+            yield topic, name
+
+
 def _roster_size(group: PaxosGroup, name: str) -> int:
     kept = group.machine.consumer_groups.by_name.get(roster_key(name))
     stored = None if kept is None else decode_record(kept.body)
@@ -298,4 +311,5 @@ HELD = QueryKind(5, NamesOf, Held, _held)
 OPEN = QueryKind(11, Partitions, Partitions, _open)
 SHARES = QueryKind(15, list[str], ShareRecord, _shares)
 RESET_NUMBERS = QueryKind(20, str, int, _reset_numbers)
-KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES, RESET_NUMBERS)
+STARTED = QueryKind(27, list[TopicId], tuple[TopicId, str], _started)
+KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES, RESET_NUMBERS, STARTED)

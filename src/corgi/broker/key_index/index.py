@@ -25,6 +25,8 @@ from corgi.core.state.index import PartitionLog
 
 UNREADABLE = 0  # the hash of a message whose batch is damaged on every replica
 NOT_WANTED = Offset(2**63 - 1)
+SAMPLE_KEYS = 32
+SAMPLE_KEY_BYTES_MAX = 1_024
 _HASH_MASK = 2**63 - 1
 
 
@@ -41,12 +43,14 @@ class KeyIndex:
     Attributes:
         wanted: The lowest offset that a consumer is waiting for. Holes are filled from there first, and those in
             object storage only from there.
+        oldest_keys: A sample of the first keys in a partition without queues, which shows how it was partitioned.
         grown: Called when the covered ranges have grown.
         shrunk: Receives a range from which removed messages were dropped, and yields the cost of each of its steps.
     """
 
     __slots__ = (
-        "_files", "_pins", "_retired", "_seed", "grown", "log", "priorities", "runs", "shrunk", "tail", "wanted",
+        "_files", "_pins", "_retired", "_seed", "grown", "log", "oldest_keys", "priorities", "runs", "shrunk", "tail",
+        "wanted",
     )  # fmt: skip
 
     def __init__(
@@ -59,6 +63,7 @@ class KeyIndex:
         first = Offset(max(start, runs[-1].end if runs else 0))
         self.tail = Memtable(first, log.epoch_at(Offset(first - 1)))
         self.wanted = NOT_WANTED
+        self.oldest_keys: set[bytes] = set()
         self.grown: Callable[[], None] | None = None
         self.shrunk: Callable[[Offset, Offset], Iterator[int]] | None = None
         self._files = files
@@ -97,6 +102,12 @@ class KeyIndex:
             with_priority(name, min(priority_of(record.headers), highest) if record.headers else 0)
             for name, record in zip(names, records, strict=True)
         ]
+
+    def sample(self, records: Sequence[DecodedRecord]) -> None:
+        """Add to ``oldest_keys`` from the first records of a batch."""
+        for record in records[: SAMPLE_KEYS - len(self.oldest_keys)]:
+            if record.key is not None and len(record.key) <= SAMPLE_KEY_BYTES_MAX:
+                self.oldest_keys.add(bytes(record.key))
 
     def may_expire(self, first: int, end: int) -> bool:
         """Return False if no message from ``first`` to before ``end`` has an expiry time. The range must be covered."""

@@ -171,6 +171,8 @@ class Indexer:
             hashes = [UNREADABLE] * entry.records
         else:
             hashes = self.index.names_of(records)
+            if not self.index.log.settings.queues:
+                self.index.sample(records)
             if not table.expiring and any(may_hold(batch, name.encode()) for name in CHECKED_AT_DELIVERY):
                 table.expiring = any(name in CHECKED_AT_DELIVERY for one in records for name, _ in one.headers)
             if len(records) != entry.records:  # cleanup has removed some

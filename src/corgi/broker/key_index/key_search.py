@@ -26,6 +26,13 @@ LOOKUP_COST = 8_192
 LastBatch = dict[tuple[PartitionLog, Entry], dict[int, DecodedRecord]]
 
 
+def check_complete(index: KeyIndex) -> None:
+    """Raise "record-lost" instead of reporting that a key is absent, if it may be in a lost batch."""
+    if index.has_unreadable():
+        text = f"the key was not found, but some messages of partition {index.log.partition} are lost"
+        raise CorgiError("record-lost", text)
+
+
 class KeySearch:
     """One search. Its steps may raise ``UnreadableRun`` or CorgiError.
 
@@ -36,7 +43,8 @@ class KeySearch:
         self, index: KeyIndex, group: GroupId, values: Values, last: LastBatch, task: Task, key: bytes
     ) -> None:
         self.more = False  # the size limit ended the search
-        self._index = index
+        self.has_open = False  # the search has passed over a message of an open transaction
+        self.index = index
         self._log = index.log
         self._group = group
         self._values = values
@@ -47,6 +55,14 @@ class KeySearch:
 
     def newest(self, first: int, end: int) -> Steps[list[KeyRecord]]:
         """Return the last message from ``first`` to before ``end``, unless it is a tombstone."""
+        last = yield from self.last(first, end)
+        if last is None:
+            check_complete(self.index)
+            yield LOOKUP_COST
+        return [] if last is None or last.value is None else [last]
+
+    def last(self, first: int, end: int) -> Steps[KeyRecord | None]:
+        """Return the last readable message from ``first`` to before ``end``, also a tombstone."""
         window = FIRST_WINDOW
         while end > (first := max(first, self._log.start)):
             start = position = max(first, end - window)
@@ -60,10 +76,9 @@ class KeySearch:
                 yield LOOKUP_COST + len(found) * RECORD_COST
             while offsets:
                 if records := (yield from self._read([offsets.pop()])):
-                    return [] if records[0].value is None else records
+                    return records[0]
             end, window = start, window * 64
-        yield from self._check_complete()
-        return []
+        return None
 
     def oldest(self, first: int, end: int, limit: int) -> Steps[list[KeyRecord]]:
         """Return up to ``limit`` messages from ``first`` to before ``end``, including tombstones."""
@@ -83,16 +98,10 @@ class KeySearch:
 
     def _find(self, first: int, end: int, limit: int) -> tuple[list[int], int]:
         """Like ``KeyIndex.find``, for all names of the key. It has one for each priority."""
-        results = [self._index.find(name, first, end, limit) for name in self._names]
+        results = [self.index.find(name, first, end, limit) for name in self._names]
         stop = min([position for _, position in results])
         found = sorted([offset for offsets, _ in results for offset in offsets if offset < stop])
         return found[:limit], found[limit] if len(found) > limit else stop
-
-    def _check_complete(self) -> Steps[None]:
-        """Raise "record-lost" instead of reporting that a key is absent, if it may be in a lost batch."""
-        if self._index.has_unreadable():
-            raise CorgiError("record-lost", "the key was not found, but some messages of its partition are lost")
-        yield LOOKUP_COST
 
     def _entry_of(self, offset: int) -> Entry | None:
         log = self._log
@@ -121,6 +130,7 @@ class KeySearch:
         header, transactions = parse_header(batch), self._log.transactions
         if header.attributes & ATTRIBUTE_TRANSACTIONAL and transactions is not None:
             is_open = transactions.open.get(header.producer_id, entry.end_offset) <= entry.base_offset
+            self.has_open |= is_open
             if is_open or transactions.hides(header.producer_id, entry.base_offset):
                 return []
         cost, records = LOOKUP_COST, self._last.get((self._log, entry))

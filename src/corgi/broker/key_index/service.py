@@ -180,7 +180,9 @@ class KeyIndexes(Service):
         """Replace an index by one with its intact runs. The new indexer must see any lost batches for itself."""
         index = indexer.index
         self._drop(indexer, [run for run in index.runs if run is damaged or not run.footer.complete])
-        return self._start(indexer.group, index.log, index.runs)
+        reopened = self._start(indexer.group, index.log, index.runs)
+        reopened.index.oldest_keys = index.oldest_keys
+        return reopened
 
     def _appended(self, group: GroupId, log: PartitionLog) -> None:
         indexer = self.indexers.get(log)

@@ -23,6 +23,7 @@ from corgi.broker.consumers.idleness import IdlenessReader
 from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
+from corgi.broker.consumers.started_groups import StartedGroups
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.consumers.waiting import waiting_query
 from corgi.broker.delays.debouncing import Debouncing
@@ -249,6 +250,7 @@ class Services:
         self.share_groups = ShareGroups(node, self.terms, configs)
         self.coordinator = Coordinator(node, self.queries, self.terms, self.share_groups)
         self.administration.when_opened = self.coordinator.topics_changed
+        self.started_groups = StartedGroups(node, self.queries)
         self.classic = ClassicGroups(node, self.terms, self.share_groups)
         self.classic_commits = ClassicCommits(node, self.router, self.queries, self.terms, self.classic)
         self.consumer_members = ConsumerMembers(node, self.terms, configs)
@@ -409,6 +411,7 @@ class Services:
             self.coordinator,
             self.groups,
             self.idle_groups,
+            self.started_groups,
             GroupExpiry(
                 node,
                 self.queries,

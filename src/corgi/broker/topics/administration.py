@@ -32,6 +32,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, barrier, failure_of, result_or, submit, write
 from corgi.broker.topics.assignment import Candidate, assign, combined_loads
+from corgi.broker.topics.growth import check_growth
 from corgi.broker.topics.propagation import Propagation
 from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.core.paxos.node_messages import GroupLoad
@@ -108,6 +109,7 @@ class Administration(Service):
     def __init__(self, host: ServiceHost, queries: Queries, sleeps: Sleeps, memory_groups: int = 0) -> None:
         """The node's last ``memory_groups`` Paxos groups are memory groups."""
         self._host = host
+        self._queries = queries
         self._groups = len(host.groups) - memory_groups  # as bootstrapped
         self._memory_groups = memory_groups
         self.when_opened: Callable[[Collection[str]], None] = lambda _: None  # these topics' partitions changed
@@ -140,6 +142,10 @@ class Administration(Service):
         """Delete a topic and its messages. Errors include "unknown-topic"."""
         request = _Request(self._host, message.timeout_ms)
         return await result_or(self._change(request, partial(self._deletion, request, message)), _failure)
+
+    async def check_growth(self, topic: Topic, settings: ParsedSettings, partitions: int, timeout_s: float) -> None:
+        """Raise CorgiError "invalid-argument" if stored messages keep a topic from gaining partitions."""
+        await check_growth(self._topics, self._queries, topic, settings, partitions, timeout_s)
 
     def topic_info(self, name: str) -> TopicInfo:
         """Return this node's view of a user or system topic. Its ``error`` is "unknown-topic" if there is none."""
@@ -402,6 +408,7 @@ class Administration(Service):
             raise CorgiError("invalid-argument", what)
         if partitions > topic.partitions:
             self.check_memory()
+            await self.check_growth(topic, ParsedSettings.of(config), partitions, request.deadline.remaining_s)
         record = TopicRecord(topic.topic, partitions, topic.anchor, topic.groups, config, topic.first)
         change = SettingsChange(topic.config, config, message.config, message.kafka_texts, inherited)
         record = replace(record, declaration=declaration_after(topic.declaration, change))

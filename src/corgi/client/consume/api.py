@@ -204,8 +204,10 @@ class ConsumerApi(SubmitApi):
     ) -> Message[bytes] | None:
         """Return the newest message of a key. It reflects every publish that was acknowledged before the call.
 
+        In a compacted topic, it finds the key in any partition. If several hold it, the latest timestamp wins.
+
         In a handler, it first waits until this client's exactly-once workers have stored their results for the key.
-        That wait has no timeout of its own.
+        An exactly-once handler also waits for open transactions with the key. Neither wait has a timeout of its own.
 
         Args:
             topic: A compacted topic, or a topic with queues.
@@ -217,7 +219,8 @@ class ConsumerApi(SubmitApi):
             The message, or None if the key has none, or if its newest message has no value.
 
         Raises:
-            CorgiError: `unknown-topic`, or `invalid-argument` for a topic of another kind.
+            CorgiError: `unknown-topic`, `invalid-argument` for a topic of another kind, or `ambiguous-key` if the
+                partitions do not show which message is the newest.
         """
         return next(iter(await look_up(self._shell, topic, as_bytes(key, "key"), after, 0, wait)), None)
 

@@ -155,6 +155,7 @@ def consume_options(
     read: str = "committed",
     retry: str = "place",
     patterns: bool = False,
+    out_of_order: bool = False,
 ) -> ConsumeOptions:
     """Validate the user's arguments. Raises "invalid-argument" or "invalid-topic-name"."""
     names = topic_names(topics, patterns=patterns)
@@ -174,6 +175,7 @@ def consume_options(
         session_milliseconds(session_timeout),
         int(seconds(rebalance_timeout, "rebalance_timeout") * 1000),
         skips_queues=any(map(is_pattern, names)),  # another source of the run takes those
+        out_of_order=out_of_order,
     )
     return ConsumeOptions(
         member,

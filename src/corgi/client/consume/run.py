@@ -81,8 +81,9 @@ async def run_handler(
     if (wait_for_topic or has_patterns or idle_runs) and start is DEFAULT_START:
         start = "earliest"
     options = consume_options(
-        shell, names, group, start=start, semantics=semantics, retry=retry_mode, patterns=True, **member_options
-    )
+        shell, names, group, start=start, semantics=semantics, retry=retry_mode, patterns=True,
+        out_of_order=order != "partition", **member_options,
+    )  # fmt: skip
     concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
     run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
     supervised = SupervisedRun(shell.loop, options.member.group, names, stop)

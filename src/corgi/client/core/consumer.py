@@ -147,6 +147,8 @@ class Consumer:
             if stream is not None:
                 stream.subscription.filter = message.filter
                 stream.subscription.deliver(stream, payload, message.lengths, message.end, message.start)
+                if message.passed > stream.position:
+                    stream.subscription.pass_hidden(stream, message.start, message.passed)
         elif isinstance(message, SubscriptionEnded):
             stream = self._attachments.get(message.subscription)
             if stream is not None:

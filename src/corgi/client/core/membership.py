@@ -45,6 +45,7 @@ class MemberOptions:
     session_ms: int = 10_000
     rebalance_ms: int = 30_000
     skips_queues: bool = False
+    out_of_order: bool = False
 
 
 class Listener(Protocol):
@@ -180,6 +181,7 @@ class Membership:
             options.rebalance_ms,
             None if owned is None else tuple([(*unit, epoch) for unit, epoch in owned.items()]),
             skips_queues=options.skips_queues,
+            out_of_order=options.out_of_order,
         )
 
     # Events

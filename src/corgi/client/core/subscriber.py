@@ -74,6 +74,7 @@ class Stream:
         "node",
         "owed",
         "partition",
+        "passed",
         "position",
         "received",
         "retry_at",
@@ -95,6 +96,7 @@ class Stream:
         self.backoff = backoff
         self.state = StreamState.UNPLACED
         self.position = Offset(-1)
+        self.passed = Offset(-1)  # the last position that it has reached by passing markers or aborted batches
         self.received = False  # whether a batch has been queued for the consumer
         self.id = 0  # unique per attachment, so that late pushes for an earlier one are ignored
         self.node = NO_NODE
@@ -216,6 +218,13 @@ class Subscription:
                 break
             at += length
         if self._ready or self.error is not None:
+            self._notify()
+
+    def pass_hidden(self, stream: Stream, start: Offset, passed: Offset) -> None:
+        """Advance past the markers and aborted batches at the end of a push from ``start``, unless that was refused."""
+        is_accepted = stream.state in (StreamState.ATTACHING, StreamState.ATTACHED)
+        if is_accepted and 0 <= start <= stream.position:
+            stream.position = stream.passed = passed
             self._notify()
 
     def fail(self, error: CorgiError) -> None:

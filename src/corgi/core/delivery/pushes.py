@@ -39,7 +39,7 @@ class Pushes:
         self,
         schedule: Schedule,
         values: Values,
-        make_deliver: Callable[[int, Offset, tuple[int, ...], Offset, str], Message],
+        make_deliver: Callable[[int, Offset, tuple[int, ...], Offset, str, Offset], Message],
         make_ended: Callable[[int, int, str], Message],
     ) -> None:
         self._schedule = schedule

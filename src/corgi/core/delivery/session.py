@@ -34,6 +34,7 @@ from corgi.core.delivery.values import Values
 
 TAIL = "push"
 CATCHING_UP = "pull"
+_NOT_PASSED = Offset(-1)
 
 
 class SessionStatistics(NamedTuple):
@@ -69,8 +70,8 @@ class SessionContext(NamedTuple):
 
     values: Values
     counters: DeliveryCounters
-    # The last arguments are the offset they follow, and the consumer group's filter.
-    make_deliver: Callable[[int, Offset, tuple[int, ...], Offset, str], Message]
+    # The last arguments are the offset they follow, the consumer group's filter, and the offset after hidden batches.
+    make_deliver: Callable[[int, Offset, tuple[int, ...], Offset, str, Offset], Message]
     wake: Callable[[DeliverySession], None]
     end: Callable[[DeliverySession, int, str], None]
 
@@ -204,11 +205,14 @@ class DeliverySession:
             )
             self._push(got, turn)
             rules = log.filters[self.consumer_group].text if self.consumer_group in log.filters else ""
-            message = self._context.make_deliver(self.subscription, log.end, tuple(got.lengths), start, rules)
+            passed = got.next_offset if 0 <= got.reached < got.next_offset else _NOT_PASSED
+            message = self._context.make_deliver(self.subscription, log.end, tuple(got.lengths), start, rules, passed)
             self.client.push(message, got.buffers)
         elif got.next_offset > self.offset:
             self.offset = got.next_offset
             turn.spend(FRAME_BATCHES, 0)
+            if self.consumer_group and log.transactions is not None:
+                self._report_passed()
         if got.error is not None:
             self._context.end(self, got.error.kind.number, got.error.message)
             return False
@@ -218,6 +222,13 @@ class DeliverySession:
         is_blocked = got.pending or self.credit <= 0
         self._note_position(is_blocked)
         return not is_blocked and self.offset < readable_end(log, committed=self.committed)
+
+    def _report_passed(self) -> None:
+        """Let a consumer group commit past hidden batches. Otherwise their deletion would look like a loss."""
+        log = self.log
+        rules = log.filters[self.consumer_group].text if self.consumer_group in log.filters else ""
+        message = self._context.make_deliver(self.subscription, log.end, (), self.reported_offset, rules, self.offset)
+        self.client.push(message, ())
 
     def _push(self, got: Gathered, turn: Turn) -> None:
         batches, size = len(got.lengths), got.size

@@ -103,6 +103,11 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     def family(self) -> Family:
         return self.anchor, self.groups, self.first
 
+    @property
+    def was_altered(self) -> bool:
+        """Whether it has changed since its creation. If not, it has always had this many partitions."""
+        return self.topic != created_id(Offset(self.version))
+
     def partition_groups(self) -> tuple[GroupId, ...]:
         """Return the Paxos group of each partition."""
         return self.placed or self._rotation()
@@ -189,6 +194,10 @@ class Topics:
         """Return the Paxos group of each partition number that any topic of the family has."""
         widest = max(self._families.get(family, {}).values(), key=lambda topic: topic.partitions, default=None)
         return () if widest is None else widest.partition_groups()
+
+    def relatives(self, topic: Topic) -> list[Topic]:
+        """Return the other topics of a topic's family."""
+        return [one for one in self._families.get(topic.family, {}).values() if one.topic != topic.topic]
 
     def deleted(self, topic: TopicId) -> bool:
         """Return whether the topic with this id was deleted. An id that this view has not reached yet gives False."""

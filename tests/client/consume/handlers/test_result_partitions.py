@@ -27,14 +27,3 @@ def test_colocated_result_stays_with_its_input_without_hashing_its_key():
 def test_other_results_follow_their_keys(options):
     source, target = route(1000, anchor=0), route(1001, **options)
     assert [PLACEMENT.partition(source, 2, target, key) for key in KEYS] == [target.keyed[key] for key in KEYS]
-
-
-def test_result_that_get_cannot_find_is_reported_once(caplog):
-    source, target = route(1000, anchor=0), route(1002, anchor=0, cleanup="compact")
-    placement = Placement(SimpleNamespace())
-    for key in KEYS:
-        placement.partition(source, target.keyed[key], target, key)
-    assert not caplog.records
-    assert {placement.partition(source, 2, target, key) for key in KEYS} == {2}
-    [warning] = caplog.messages
-    assert "mq.get" in warning

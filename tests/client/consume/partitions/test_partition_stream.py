@@ -33,7 +33,7 @@ def stream_of(keys: list[bytes]) -> tuple[PartitionStream, AssignedUnit]:
         deliveries.append(Delivery(0, memoryview(placed), Offset(offset), Offset(offset + 1), Offset(len(keys))))
     stream = PartitionStream(cast(Shell, None), "t", 0, SLICES_SHARED, lambda _: None)
     stream.subscription = cast(
-        Any, SimpleNamespace(take=lambda: deliveries.pop(0) if deliveries else None, error=None, filter="")
+        Any, SimpleNamespace(take=lambda: deliveries.pop(0) if deliveries else None, error=None, filter="", streams={})
     )
     unit = AssignedUnit(cast(Any, None), "t", (TopicId(1), 0, SLICE), 1, 0, "")
     unit.begin(0)

@@ -18,6 +18,7 @@ from corgi.broker.consumers.classic.group import ClassicGroup, State
 from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, Sync, Synced
 from corgi.broker.consumers.classic.transfers import RETRY_S, Transfers, generation_of
 from corgi.broker.consumers.coordinator import check_space_for_group
+from corgi.broker.consumers.mixing import finished_ahead
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned, topics_wanted
 from corgi.broker.consumers.records import Stored, StoredClassic, StoredGroup, decode_record
@@ -58,6 +59,11 @@ class ClassicGroups(Service):
         """Wait for the rebalance. Like the other requests, it raises CorgiError for a refusal outside the group."""
         term = await self._terms.attend_after_resets(name, client)
         _check(request)
+        if not request.member and self._follows_native_members(term, name):
+            if (ahead := await term.owners.with_ranges(name)) is not None:
+                topic, partition = ahead
+                raise finished_ahead(name, self._host.meta.topics.by_id[topic].name, partition)
+            term = await self._terms.attend_after_resets(name, client)
         coordinated = self.find(term, name)
         topics = [topic for _, subscription in request.protocols[:1] for topic in topics_wanted(subscription)]
         if (conflict := self._shares.conflict(term, name, topics)) is not None:
@@ -169,6 +175,13 @@ class ClassicGroups(Service):
     def _stored(self, term: Term, name: str) -> Stored | None:
         kept = self._host.groups[term.group].machine.consumer_groups.by_name.get(name)
         return None if kept is None else decode_record(kept.body)
+
+    def _follows_native_members(self, term: Term, name: str) -> bool:
+        """Return whether the group is an empty native one, whose cursors may have ranges."""
+        native = term.groups.get(name)
+        if native is not None:
+            return not native.members
+        return name not in term.classic and isinstance(self._stored(term, name), StoredGroup)
 
     def _with_members(self, term: Term, name: str) -> CoordinatedGroup:
         coordinated = self.find(term, name)

@@ -64,11 +64,25 @@ async def _grow(call: Call[Request], twice: set[object], unconfirmed: int, topic
     if unconfirmed:
         return Result(topic.name, code_of(unconfirmed), "the topics could not be confirmed")
     code, why = _validate(call, topic)
+    if not code:
+        code, why = await _check_messages(call, topic)
     if code or call.request.validate_only:
         return Result(topic.name, code, why)
     reply = await call.reply_to(AlterTopic(topic.name, topic.count, timeout_ms=timeout_of(call.request.timeout_ms)))
     code, why = failure_of(reply)
     return Result(topic.name, code, why or None)
+
+
+async def _check_messages(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:
+    """Refuse a compacted or colocated topic with messages, also if the request only validates."""
+    found, administration = call.context.topic(topic.name), call.context.services.administration
+    assert found is not None, "it was just validated"
+    timeout_s = timeout_of(call.request.timeout_ms) / 1000
+    try:
+        await administration.check_growth(found, found.settings, topic.count, timeout_s)
+    except CorgiError as error:
+        return Code.POLICY_VIOLATION if error.code == "invalid-argument" else code_of(error.kind.number), error.message
+    return Code.NONE, None
 
 
 def _validate(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:

@@ -3,8 +3,7 @@
 A result goes to the partition of its key, unless its topic was declared to be colocated with the input. Paxos groups
 that two topics merely happen to share change the cost of the commit, and not the partition.
 
-``get`` finds a key of a compacted topic only in that key's partition. A colocated result that is stored elsewhere, as
-after the input has grown, causes a warning. It is not moved, because programs keep state for each partition that way.
+A colocated result is not moved to the partition of its key, because programs keep state for each partition that way.
 
 There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group:
 the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
@@ -19,7 +18,6 @@ from corgi.client.core.routing import Routing, TopicRoute
 logger = logging.getLogger("corgi.client")
 _UNKNOWN = "the cluster does not record whether these older or copied topics are colocated"
 _COLOCATE_REMEDY = "create the topic with colocate_with, or give each result a partition"
-_KEYS_REMEDY = "use the same keys, partitioner and partition count for both topics, or do not colocate them"
 
 
 class Placement:
@@ -35,9 +33,6 @@ class Placement:
         is_beside = input_partition < target.partitions and target.groups[input_partition] == group
         colocated = source.is_colocated_with(target)
         if is_beside and colocated and not target.queues:
-            if target.settings.compacted and key is not None and target.keyed[key] != input_partition:
-                problem = "stay in the partition of their input, where mq.get does not find their keys"
-                self._warn(source, target, problem, _KEYS_REMEDY)
             return input_partition
         partition = self._choose(source, input_partition, target, key, is_beside=is_beside)
         is_declared = partition == input_partition and colocated
@@ -60,10 +55,10 @@ class Placement:
         self._warn(source, target, f"go to the partition of their input, and not to that of their key: {obstacle}")
         return input_partition
 
-    def _warn(self, source: TopicRoute, target: TopicRoute, problem: str, remedy: str = _COLOCATE_REMEDY) -> None:
+    def _warn(self, source: TopicRoute, target: TopicRoute, problem: str) -> None:
         if (source.name, target.name) not in self._warned:
             self._warned.add((source.name, target.name))
-            logger.warning("the results of %r in %r %s; %s", source.name, target.name, problem, remedy)
+            logger.warning("the results of %r in %r %s; %s", source.name, target.name, problem, _COLOCATE_REMEDY)
 
 
 def _nearest(target: TopicRoute, group: int, input_partition: int) -> int:

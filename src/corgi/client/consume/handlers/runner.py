@@ -41,7 +41,7 @@ from corgi.client.consume.handlers.threads import (
     ends_run,
     future_safe,
 )
-from corgi.client.consume.lookups import in_handler
+from corgi.client.consume.lookups import in_exactly_once, in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.hosts import django_connections, sentry
@@ -231,6 +231,7 @@ class HandlerRunner:
         self._source, self._task = source, task
         self._context = copy_context()
         self._context.run(in_handler.set, True)
+        self._context.run(in_exactly_once.set, self._exactly_once)
         self._context.run(handled_from.set, self._shell.seeds[0])
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop

@@ -94,7 +94,20 @@ class PartitionStream:
             messages = self._messages(read_batch(delivery.batch, checked=True), delivery.next_offset)
             if messages:
                 return messages
+        self._pass_hidden()
         return []
+
+    def _pass_hidden(self) -> None:
+        """Advance past the markers and aborted batches after the last batch, once that is taken.
+
+        A checkpoint before them would look overtaken when retention deletes them.
+        """
+        stream = None if self.subscription is None else self.subscription.streams.get(self.key[1])
+        if stream is not None and stream.passed > self._next:
+            self._next = stream.passed
+            self._messages([], stream.passed)
+            for unit in self.units.values():
+                self._filtered(unit)
 
     def _take_some(self, open_max: int) -> list[Delivered[Any]]:
         while self.subscription is not None:
@@ -104,6 +117,7 @@ class PartitionStream:
             if not self._rest:
                 delivery = self.subscription.take()
                 if delivery is None:
+                    self._pass_hidden()
                     break
                 self._rest.extend(
                     [one for one in read_batch(delivery.batch, checked=True) if one.offset >= delivery.wanted]
