@@ -91,10 +91,10 @@ def topic_of_metadata(client: KafkaClient, version: int, name: str | None, *, cr
     return list(client.call(fields_of(cls, topics=wanted, allow_auto_topic_creation=create, **more)).topics)
 
 
-def produce(name: str, batch: bytes, transactional_id: str | None = None, version: int = 9) -> Any:
+def produce(name: str, batch: bytes, transactional_id: str | None = None, version: int = 9, partition: int = 0) -> Any:
     cls = request(0, version)
     topic = nested(cls, "topic_data")
-    data = (fields_of(nested(topic, "partition_data"), index=0, records=batch),)
+    data = (fields_of(nested(topic, "partition_data"), index=partition, records=batch),)
     return fields_of(
         cls, transactional_id=transactional_id, acks=-1, timeout=datetime.timedelta(seconds=1),
         topic_data=(fields_of(topic, name=name, partition_data=data),),

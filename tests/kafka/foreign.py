@@ -21,9 +21,10 @@ import pytest
 from waiting import PATIENCE_S, eventually_sync
 
 CLIENTS = ["kafkajs", "java", "franz-go", "kafka-python"]
+STEADY_ONLY = ["sarama", "kafka-go"]  # their programs lack the commands of consumer groups and transactions
 SOURCES = Path(__file__).parent / "clients"
 BUILT = SOURCES.parents[2] / ".clients"
-_FOLDERS = {"kafkajs": "node", "java": "java", "franz-go": "go", "streams": "streams"}
+_FOLDERS = {"kafkajs": "node", "java": "java", "franz-go": "go", "sarama": "go", "kafka-go": "go", "streams": "streams"}
 _JVM = ["java", "-Xmx192m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]  # low memory use, fast startup
 
 
@@ -55,7 +56,7 @@ def command(client: str) -> list[str]:
         return [*_JVM, "-classpath", f"{folder}/classes:{folder}/lib/*", "Client"]
     if client == "streams":
         return [*_JVM, "-classpath", f"{folder}/classes:{folder}/lib/*", "Counter"]
-    return [str(folder / "client")]
+    return [str(folder / "client"), client]
 
 
 def environment(sasl: str = "") -> dict[str, str]:

@@ -21,7 +21,8 @@ from waiting import PATIENCE_S
 
 STEADY = Path(__file__).parent / "clients" / "steady.py"
 IN_PYTHON = ["confluent", "aiokafka", "kafka-python"]
-CLIENTS = [*IN_PYTHON, *[client for client in foreign.CLIENTS if client not in IN_PYTHON]]
+CLIENTS = [*IN_PYTHON, *[client for client in foreign.CLIENTS if client not in IN_PYTHON], *foreign.STEADY_ONLY]
+WITHOUT_IDEMPOTENCE = {"kafka-go"}
 BEFORE_S, AFTER_S = 1.0, 2.5
 
 

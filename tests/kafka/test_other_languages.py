@@ -13,6 +13,7 @@ pytestmark = pytest.mark.long
 
 CODECS = [
     ("kafkajs", "none"), ("kafkajs", "gzip"), ("kafka-python", "none"), ("kafka-python", "gzip"),
+    ("sarama", "none"), ("sarama", "zstd"),
     *[(client, codec) for client in ("java", "franz-go") for codec in ("none", "gzip", "snappy", "lz4", "zstd")],
 ]  # fmt: skip  # other codecs would need more packages
 PLACES = {"kafkajs"}  # it reports only the offset of a batch's first record

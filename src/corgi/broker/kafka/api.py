@@ -16,6 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from corgi.base.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.authority import Caller
 from corgi.broker.kafka.acls import REFUSALS
@@ -25,6 +26,7 @@ from corgi.broker.kafka.continuations import Continuations
 from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.login import Login
 from corgi.broker.kafka.primitives import Reader
+from corgi.broker.kafka.relayed_fetches import RelayedFetches
 from corgi.broker.service import waits
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
@@ -76,6 +78,7 @@ class Session(ClientSession, Protocol):
     login: Login | None
     refusal: CorgiError | None
     leaders_checked_at: float
+    relayed: RelayedFetches | None  # None until a fetch has a partition to relay
     renewal: Renewal | None  # None before ApiVersions
 
     @property
@@ -250,14 +253,14 @@ class Call(Generic[R]):
         """Call ``do`` for each item, in steps. The coroutine stops if the client disconnects."""
         await waits.for_each(self.context.node, self.session, items, do)
 
-    async def check_leaders(self) -> None:
-        """Wait until the known leaders have proved to be alive, unless they just did for this client."""
+    async def check_leaders(self, also: Iterable[NodeId] = ()) -> None:
+        """Wait until the known leaders and these nodes prove to be alive, unless they just did for this client."""
         context = self.context
         node = context.node
         if node.clock.now() - self.session.leaders_checked_at < LIVENESS_VALID_S:
             return
         alive = context.alive()
-        leaders = {context.lead(group.id, alive).leader for group in node.groups}
+        leaders = {context.lead(group.id, alive).leader for group in node.groups}.union(also)
         checked: Future[None] = Future()
         with node.driver.while_connected(self.session):
             context.services.liveness.wait(self.session, leaders & alive, checked.finish)

@@ -79,9 +79,10 @@ class KafkaContext:
         self.options = options
         self.apis = apis
         self.authority = node.services.users.authority
-        # Keyed by (user, listener, version, request) and by (version, topic, topic version, operations).
-        self.metadata: ResponseCache[tuple[str, str, int, bytes]] = ResponseCache()
-        self.topics: ResponseCache[tuple[int, TopicId, int, int]] = ResponseCache()
+        # Keyed by (user, listener, version, one leader, request), and by (version, one leader, topic, topic version,
+        # operations).
+        self.metadata: ResponseCache[tuple[str, str, int, NodeId | None, bytes]] = ResponseCache()
+        self.topics: ResponseCache[tuple[int, NodeId | None, TopicId, int, int]] = ResponseCache()
         self.fetch_sessions = FetchSessions(node, node.services.fetches.watchlists)
         self.read_replicas = ReadReplicas(node)
         self._without_majority: frozenset[GroupId] = frozenset()

@@ -1,11 +1,11 @@
 """The copies with which dead letters are retried, which only the consumer group that failed may receive.
 
-Kafka's consumers have no dead letters, so a fetch gives them a batch without records in place of each copy.
+Kafka's consumers have no dead letters, so a fetch has a batch without records in place of each (``empty_batches``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 
 from corgi.base.batch import parse_header
@@ -17,15 +17,9 @@ from corgi.base.records import encode_placeholder, may_hold, read_batch
 _CHECK = RETRY_CHECK.encode()
 
 
-def without_copies(topic: str, buffers: Sequence[Buffer], lengths: Sequence[int]) -> list[Buffer]:
-    """Return the batches of one partition, which have these lengths, with placeholders for the copies."""
-    data, at = memoryview(b"".join(buffers)), 0
-    batches: list[Buffer] = []
-    for length in lengths:
-        batch = data[at : at + length]
-        batches.append(encode_placeholder(parse_header(batch)) if _is_copy(topic, batch) else batch)
-        at += length
-    return batches
+def without_copies(topic: str, batches: Iterable[memoryview]) -> list[Buffer]:
+    """Return the batches of one partition, with placeholders for the copies."""
+    return [encode_placeholder(parse_header(batch)) if _is_copy(topic, batch) else batch for batch in batches]
 
 
 def _is_copy(topic: str, batch: memoryview) -> bool:

@@ -31,6 +31,7 @@ from corgi.broker.service.scopes import is_refusal
 
 if TYPE_CHECKING:
     from corgi.broker.kafka.context import KafkaContext
+    from corgi.broker.kafka.relayed_fetches import RelayedFetches
 from corgi.broker.kafka.continuations import Continuations
 
 PENDING_REQUESTS_MAX = 256  # clients usually have about five in flight
@@ -99,6 +100,7 @@ class KafkaSession:
         "listener",
         "login",
         "refusal",
+        "relayed",
         "renewal",
         "unanswered_publishes",
     )
@@ -112,6 +114,7 @@ class KafkaSession:
         self.joining: Future[None] | None = None
         self.refusal: CorgiError | None = None  # set if the node has no capacity for this client
         self.leaders_checked_at = float("-inf")  # when the leaders were last confirmed alive for this client
+        self.relayed: RelayedFetches | None = None
         self.renewal: Renewal | None = None
         self.unanswered_publishes = 0
         authority = context.authority
@@ -215,6 +218,7 @@ class KafkaSession:
         """Handle the end of the connection."""
         self.closed = True
         self.context.authority.closed(self.caller)
+        self.relayed = None
         self._asked.clear()
         self._order.clear()
 

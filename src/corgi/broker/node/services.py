@@ -52,6 +52,7 @@ from corgi.broker.messages.mirrors import Mirrors
 from corgi.broker.messages.produce import Produces
 from corgi.broker.messages.producer_expiry import ProducerExpiry
 from corgi.broker.messages.producer_requests import ProducerRequests
+from corgi.broker.messages.relayed_reads import RelayedReads, RelayedReadServer
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node.parts import MembershipParts, RecoveryParts
 from corgi.broker.node.supervised_peers import SupervisedPeers
@@ -314,6 +315,10 @@ class Services:
         )
         self.polls = Polls(node, self.led_partitions, self.leasing)
         self.time_lookups = TimeLookups(node, self.delivering.values)
+        self.relayed_reads = RelayedReads(node, node.send, node.linked)
+        relay_server = RelayedReadServer(
+            node, node.send, self.router, self.barriers, self.fetches, self.time_lookups.find
+        )
         self.shares = Shares(
             node, self.led_partitions, configs.share_settings, configs.load, self.leasing, self.time_lookups.find,
             self.groups.changes.latest_start,
@@ -373,6 +378,8 @@ class Services:
         self.peer_receivers: tuple[PeerReceiver, ...] = (
             SupervisedPeers(self.answers, self.supervisor.request_scope("query")),
             SupervisedPeers(self.queries, self.supervisor.service_scope(self.queries)),
+            SupervisedPeers(relay_server, self.supervisor.request_scope("relayed read")),
+            SupervisedPeers(self.relayed_reads, self.supervisor.service_scope(self.relayed_reads)),
             SupervisedPeers(self.users.copy, self.supervisor.service_scope(self.users)),
         )
         self.periodic: tuple[Service, ...] = (self.replanning, self.retention, self.compaction)  # see ``maintenance``
@@ -387,6 +394,7 @@ class Services:
             self.delivering,
             self.subscriptions,
             self.fetches,
+            self.relayed_reads,
             self.produces,
             self.spools,
             self.mirrors,

@@ -57,6 +57,7 @@ from corgi.core.paxos.node_messages import (
     SnapshotOffer,
     SnapshotPart,
 )
+from corgi.core.paxos.relay_messages import Relayed, RelayFetch, RelayLookup
 
 PEER_TYPES: dict[int, type[PeerMessage]] = {
     message.TYPE: message
@@ -69,6 +70,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         ConfirmBallot, BallotConfirmed, AskReadSlot, ReadSlotFound,
         Heartbeat, PeerHello,
         DirectorySync,
+        RelayFetch, RelayLookup, Relayed,
     )
 }  # fmt: skip
 # Versions 2 to 4 added message types; each later one adds a feature level. An unknown type closes the link.

@@ -1,4 +1,4 @@
-// A Kafka client of franz-go, for the tests: what it does and writes is told in ../README.md.
+// Kafka clients in Go, for the tests (../README.md). The first argument names the library. This file has franz-go.
 package main
 
 import (
@@ -35,8 +35,13 @@ var (
 )
 
 func main() {
-	words := os.Args[1:]
-	servers, topic := kgo.SeedBrokers(strings.Split(words[1], ",")...), words[2]
+	libraries := map[string]func([]string, []string){"franz-go": withFranzGo, "sarama": withSarama, "kafka-go": withKafkaGo}
+	libraries[os.Args[1]](strings.Split(os.Args[3], ","), os.Args[2:])
+}
+
+// withFranzGo runs a command with franz-go.
+func withFranzGo(addresses []string, words []string) {
+	servers, topic := kgo.SeedBrokers(addresses...), words[2]
 	switch words[0] {
 	case "publish":
 		publish(servers, topic)

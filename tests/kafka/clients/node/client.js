@@ -268,8 +268,39 @@ async function recover(servers, topic, group) {
   tell({ firsts, resets });
 }
 
+// Sends 30 keys in each call, with the producer's defaults.
+async function scatter(servers, topic) {
+  const producer = new Kafka({ brokers: servers.split(","), logLevel: logLevel.NOTHING }).producer();
+  await producer.connect();
+  let over = false;
+  inputEnds().then(() => (over = true));
+  const failed = [];
+  let sent = 0;
+  for (; !over; sent++) {
+    const messages = Array.from({ length: 30 }, (_, n) => ({ key: `key-${n}`, value: `${sent}-${n}` }));
+    await producer.send({ topic, messages }).then(
+      () => say(`${sent} -1 ${now()}`),
+      (error) => failed.push(String(error)),
+    );
+  }
+  tell({ sent, failed });
+}
+
+// Sends ten times with idempotence. Only a call's first message has a timestamp, so a retry changes the others.
+async function resend(servers, topic, codec, keys) {
+  const producer = kafkaOf(servers).producer({ idempotent: true, retry: { initialRetryTime: 10, retries: 100 } });
+  await producer.connect();
+  const compression = codec === "gzip" ? CompressionTypes.GZIP : CompressionTypes.None;
+  for (let round = 0; round < 10; round++) {
+    const messages = [0, 1, 2, 3].map((n) => ({ key: keys === "keyed" ? "key" : null, value: `${round}-${n}` }));
+    messages[0].timestamp = String(Date.now());
+    await producer.send({ topic, compression, messages });
+  }
+  tell({ sent: 10, failed: [] });
+}
+
 const [word, ...words] = process.argv.slice(2);
-({ publish, read, copy, member, transact, administer, recover })[word](...words).then(
+({ publish, read, copy, member, transact, administer, recover, scatter, resend })[word](...words).then(
   () => process.exit(0),
   (error) => {
     console.error(error);

@@ -1,4 +1,4 @@
-"""Fetch (1), versions 4 to 16: a long poll that returns stored batches unchanged, except ``retried_copies``.
+"""Fetch (1), versions 4 to 16: a long poll that returns stored batches unchanged, but for ``_served_batches``.
 
 A response has whole batches, starting with the one that contains the offset. Any replica serves its applied state. A
 client with an older leader epoch gets FENCED_LEADER_EPOCH, and finds the leader through Metadata or, from version 16
@@ -7,36 +7,43 @@ topic's, gives UNKNOWN_TOPIC_ID for its partitions.
 
 Only the active partitions of the consumer's session are checked and read (``fetch_sessions``). A read_committed client
 gets all batches up to the last stable offset and the list of aborted transactions, and filters them itself.
+
+A node refuses a partition that it does not host, unless it is the client's one leader (``relayed_fetches``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
+from corgi.base.batch import ATTRIBUTE_CODEC, HEADER_BYTES, parse_header
 from corgi.base.command import Buffer
 from corgi.base.compression import CODECS
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, Offset
+from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.kafka import fetch_codec
 from corgi.broker.kafka.api import Api, Call
+from corgi.broker.kafka.empty_batches import split, without_empty
 from corgi.broker.kafka.errors import Code, reading_code_of
 from corgi.broker.kafka.fetch_codec import BY_ID, FINAL_EPOCH, FIRST_EPOCH, FLEXIBLE, NO_REPLICA, NO_SESSION, Request
 from corgi.broker.kafka.fetch_sessions import Entry, FetchSession
 from corgi.broker.kafka.hints import Hints
+from corgi.broker.kafka.one_leader import is_relayed
 from corgi.broker.kafka.read_replicas import HERE, LEADERLESS, ROUTE_VALID_S
+from corgi.broker.kafka.relayed_fetches import RelayedFetches, RelayedPart
 from corgi.broker.kafka.retried_copies import without_copies
+from corgi.broker.messages.relayed_reads import aborted_in
 from corgi.broker.service.bounds import INT64_MAX
 from corgi.core.delivery.committed import readable_end
 from corgi.core.delivery.limits import POLL_BYTES_MAX
 from corgi.core.delivery.parts import Part, PartAnswer
 from corgi.core.delivery.ports import AppliedLog
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.topics import Topic
 
 PARTITIONS_MAX = 10_000
 _NOWHERE = GroupId(0)
+_NO_TOPIC = TopicId(0)
 _ZSTD = CODECS["zstd"]
 _EPOCHS = 9
 _HINTS = 16
@@ -83,7 +90,9 @@ class _Refused(Part):
 class _Fetch:
     """One request. ``pieces`` are those of a full response (``FetchSession.replace``), or None."""
 
-    __slots__ = ("_call", "_context", "_hints", "_isolated", "_pieces", "_session", "_to_redirect", "_topics")
+    __slots__ = (
+        "_call", "_context", "_hints", "_isolated", "_pieces", "_relayed", "_session", "_stay_active", "_topics",
+    )  # fmt: skip
 
     def __init__(self, call: Call[Request], session: FetchSession, pieces: list[Buffer] | None) -> None:
         self._call = call
@@ -93,7 +102,8 @@ class _Fetch:
         self._hints = Hints(call.session, _CURRENT_LEADER)
         self._isolated = self._context.groups_without_majority()
         self._topics: dict[bytes, Topic | Code] = {}
-        self._to_redirect: set[Entry] = set()  # they stay active until they can be redirected
+        self._stay_active: set[Entry] = set()  # they are relayed, or cannot be redirected yet
+        self._relayed: list[RelayedPart] = []
 
     def start(self) -> None:
         call, session, node = self._call, self._session, self._context.node
@@ -106,9 +116,17 @@ class _Fetch:
             session.follow_request_order()
         watchlist.prepare(self._part)
         wait_ms = max(0, request.wait_ms) if session.entries else 0  # a request that only ends a session has none
+        if (self._relayed or call.session.relayed is not None) and self._relays().begin(request, self._relayed):
+            wait_ms = 0
         bytes_min, bytes_max = max(0, request.bytes_min), max(1, request.bytes_max)
         fetches = self._context.services.fetches
         fetches.begin(call.session, watchlist.parts, wait_ms, bytes_min, bytes_max, self._respond, watchlist)
+
+    def _relays(self) -> RelayedFetches:
+        session, context = self._call.session, self._context
+        if session.relayed is None:
+            session.relayed = RelayedFetches(context, partial(context.services.fetches.answer_now, session))
+        return session.relayed
 
     # -- checking the active partitions --------------------------------------------------------------------------------
 
@@ -126,6 +144,10 @@ class _Fetch:
             return _Refused(offset, Code.OFFSET_OUT_OF_RANGE)
         group = topic.group_of(partition)
         fault = context.epoch_fault(group, wanted[1] if call.version >= _EPOCHS else -1)
+        if fault == Code.NOT_LEADER_OR_FOLLOWER and context.hosted_elsewhere(group) and is_relayed(call):
+            self._stay_active.add(entry)
+            self._relayed.append(RelayedPart(topic.topic, partition, offset, max(1, wanted[-1]), group))
+            return self._relayed[-1]
         if fault:
             return _Refused(offset, fault, group)
         self._session.note_checked(context.node.groups[group])
@@ -157,7 +179,7 @@ class _Fetch:
         if part.offset < readable_end(log, committed=part.committed):
             return part
         if not context.read_replicas.may_refuse((call.session.remote, log.topic, log.partition)):
-            self._to_redirect.add(entry)
+            self._stay_active.add(entry)
             return part
         alive = context.alive()
         if not (call.request.rack and part.offset <= log.end and context.is_cut_off(part.group, alive)):
@@ -175,7 +197,7 @@ class _Fetch:
         if route == HERE or (route == LEADERLESS and part.offset < readable_end(log, committed=part.committed)):
             return part
         if not self._context.read_replicas.may_redirect((call.session.remote, log.topic, log.partition)):
-            self._to_redirect.add(entry)
+            self._stay_active.add(entry)
             return part
         if route == LEADERLESS:
             return _Refused(part.offset, Code.OFFSET_NOT_AVAILABLE)
@@ -202,6 +224,8 @@ class _Fetch:
         if call.session.closed:
             return
         news = self._encode_active(answers, buffers)
+        if self._relayed:
+            self._relays().end()
         pieces, topics = self._pieces, len(call.request.topics)
         if pieces is None:
             pieces, topics = _incremental_pieces(news, version)
@@ -227,12 +251,15 @@ class _Fetch:
         news = {}
         for entry, answer, records in zip(self._session.watchlist.active, answers, _cut(answers, buffers), strict=True):
             part = entry.part
+            if type(part) is RelayedPart:
+                answer, records, in_range = self._relays().served(part)
+                topic = part.topic
+            else:
+                in_range = aborted_in(part, answer) if committed else []
+                topic = _NO_TOPIC if part.log is None else part.log.topic
             code = _code(part, answer, records, version)
-            batches = [] if code else records
-            if batches and isinstance(part.log, PartitionLog) and part.log.settings.cleanup == "settled":
-                topic = self._context.node.meta.topics.by_id.get(part.log.topic)
-                batches = batches if topic is None else without_copies(topic.name, batches, answer.lengths)
-            aborted = _aborted(part, answer) if committed and not code else None
+            batches = self._served_batches(topic, records, answer.lengths) if records and not code else []
+            aborted = in_range if committed and not code else None
             replica = part.replica if isinstance(part, _Refused) else NO_REPLICA
             size = sum(map(len, batches))
             encoded = fetch_codec.partition_head(version, entry.wanted[0], code, answer, aborted, replica, size)
@@ -247,6 +274,13 @@ class _Fetch:
             entry.reported = offsets
         return news
 
+    def _served_batches(self, topic_id: TopicId, records: list[Buffer], lengths: Sequence[int]) -> list[Buffer]:
+        """Leave out the copies of retried dead letters, and batches without records."""
+        topic = self._context.node.meta.topics.by_id.get(topic_id)
+        if topic is not None and topic.settings.cleanup == "settled":
+            return without_empty(without_copies(topic.name, split(records, lengths)))
+        return without_empty(list(split(records, lengths))) if HEADER_BYTES in lengths else records
+
     def _retire_quiet(self, answers: list[PartAnswer], news: dict[Entry, list[Buffer]]) -> None:
         """Drop the quiet partitions from the active ones, and move those that were served behind the others."""
         active, committed = self._session.watchlist.active, self._call.request.committed
@@ -254,7 +288,7 @@ class _Fetch:
             if news.get(entry):
                 del active[entry]
                 active[entry] = None
-            elif entry.reported is not None and entry not in self._to_redirect:
+            elif entry.reported is not None and entry not in self._stay_active:
                 readable = answer.stable if committed else answer.end
                 if readable <= entry.part.offset <= answer.end:
                     del active[entry]
@@ -274,14 +308,6 @@ def _incremental_pieces(news: dict[Entry, list[Buffer]], version: int) -> tuple[
         if version >= FLEXIBLE:
             pieces.append(b"\0")
     return pieces, len(topics)
-
-
-def _aborted(part: Part, part_answer: PartAnswer) -> list[tuple[int, int]]:
-    """Return (producer id, first offset) of the aborted transactions in the served range."""
-    log = part.log
-    if not isinstance(log, PartitionLog) or log.transactions is None or part_answer.onward <= part.offset:
-        return []
-    return [(one.producer_id, one.first) for one in log.transactions.aborted(part.offset, part_answer.onward)]
 
 
 def _code(part: Part, part_answer: PartAnswer, records: Sequence[Buffer], version: int) -> int:

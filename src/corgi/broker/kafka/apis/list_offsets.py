@@ -4,6 +4,8 @@ The end is confirmed through the log, so it covers every write acknowledged befo
 the last stable offset. A timestamp returns the offset and time of the first record that is not older, or no result if
 that record is not below this end (``broker.topics.time_lookups``). The leader epoch is that of the batch at the offset.
 There is no tiered storage: -4 (earliest local) is the start, and -5 (latest tiered) has no result.
+
+A client's one leader asks another node for a partition that it does not host (``one_leader``).
 """
 
 from __future__ import annotations
@@ -16,10 +18,12 @@ from corgi.base.ids import GroupId, Offset
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int8, Int16, Int32, Int64, Since
 from corgi.broker.kafka.errors import Code, reading_code_of
+from corgi.broker.kafka.one_leader import is_relayed
 from corgi.broker.service.futures import Future
 from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import Found
 from corgi.core.delivery.committed import readable_end
+from corgi.core.paxos.relay_messages import RelayedPartition
 from corgi.core.state.index import PartitionLog
 
 END, START, NEWEST, LOCAL_START, TIERED = -1, -2, -3, -4, -5
@@ -102,6 +106,7 @@ class _Query:
             for j, place in enumerate(topic.partitions)
         }
         self._searches: dict[tuple[int, int], _Search] = {}
+        self._relayed: dict[tuple[int, int], tuple[RequestPartition, Future[RelayedPartition]]] = {}
         self._deadline = call.context.node.clock.now() + SEARCH_S
 
     async def run(self) -> Response:
@@ -114,6 +119,8 @@ class _Query:
         with call.context.node.driver.while_connected(call.session):
             for key, search in self._searches.items():
                 self._answers[key] = self._answer_of(search, await search.result)
+            for key, (place, result) in self._relayed.items():
+                self._answers[key] = self._relayed_answer(place, await result)
         results = []
         for i, topic in enumerate(topics):
             results.append(Answers(topic.name, tuple([self._answers[i, j] for j in range(len(topic.partitions))])))
@@ -128,6 +135,12 @@ class _Query:
         topic = context.topic_with(name, place.partition)
         if topic is None:
             self._answers[key] = Answer(place.partition, Code.UNKNOWN_TOPIC_OR_PARTITION)
+            return
+        group = topic.group_of(place.partition)
+        if context.hosted_elsewhere(group) and is_relayed(self._call):
+            replica = context.reachable_lead(group, context.alive()).leader
+            lookup = context.services.relayed_reads.look_up
+            self._relayed[key] = place, lookup(replica, topic.topic, place.partition, place.timestamp, CONFIRM_S)
             return
         try:
             group, log = context.services.router.to_read(topic.topic, place.partition)
@@ -167,6 +180,17 @@ class _Query:
         if result.time_ms >= 0 and result.offset < self._end(search.log):
             return Answer(search.partition, OK, result.time_ms, result.offset, search.log.epoch_at(result.offset))
         return Answer(search.partition, Code.NONE)
+
+    def _relayed_answer(self, place: RequestPartition, result: RelayedPartition) -> Answer:
+        """Return the answer in the versions that are relayed, which have no leader epochs."""
+        if result.error:
+            return Answer(place.partition, reading_code_of(result.error))
+        end = result.stable if self._call.request.isolation == READ_COMMITTED else result.end
+        if place.timestamp in (START, END):
+            return Answer(place.partition, OK, -1, result.start if place.timestamp == START else end)
+        if result.time_ms >= 0 and result.offset < end:
+            return Answer(place.partition, OK, result.time_ms, result.offset)
+        return Answer(place.partition, Code.NONE)
 
 
 def _epoch(log: PartitionLog, offset: int) -> int:

@@ -4,7 +4,8 @@ Responses are encoded without the generic codec, in steps, and cached. A whole r
 leader or a node's liveness changes. A topic's part stays valid until that topic, a leader or a node's liveness changes.
 
 A leader is always named. If the old one is gone, it is the replica that will take over, which accepts writes too.
-A node without a majority names a replica that it cannot reach (``KafkaContext.lead``).
+A node without a majority names a replica that it cannot reach (``KafkaContext.lead``). Version 6 names the same
+leader for all partitions (``one_leader``).
 Missing topics are created if the client and the node's configuration allow it. Topics have ids from version 10 on, and
 can be requested by id from version 12 on.
 """
@@ -19,8 +20,9 @@ import msgspec
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import INVALID_TOPIC_NAME, OK, TOPIC_EXISTS, UNKNOWN_TOPIC, CorgiError
-from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES
+from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES, NodeId
 from corgi.base.topic_names import check_topic_name
+from corgi.broker.kafka import one_leader
 from corgi.broker.kafka.acls import NOT_ASKED
 from corgi.broker.kafka.api import Api, Call
 from corgi.broker.kafka.codec import NO_UUID, Body, NullSince, Since, Until, Uuid, read_body
@@ -65,8 +67,8 @@ def stamp_of(context: KafkaContext) -> tuple[int, object]:
 
 async def handle(call: Call[memoryview]) -> bytes:
     """Name only leaders confirmed to be alive: the client may have noticed a failure before this node did."""
-    await call.check_leaders()
-    cached = call.context.metadata.get(stamp_of(call.context), _key(call))
+    await call.check_leaders(call.context.alive() if call.version == one_leader.METADATA_VERSION else ())
+    cached = call.context.metadata.get(stamp_of(call.context), _key(call, _only_leader(call)))
     if cached is not None:
         return cached
     request = read_body(Request, call.version, Reader(call.request), flexible=call.version >= _FLEXIBLE)
@@ -75,11 +77,16 @@ async def handle(call: Call[memoryview]) -> bytes:
     return await _Query(call, request).run()
 
 
-def _key(call: Call[memoryview]) -> tuple[str, str, int, bytes]:
+def _only_leader(call: Call[memoryview]) -> NodeId | None:
+    """Return the leader to name for all partitions, or None to name that of each Paxos group."""
+    return one_leader.leader_for(call) if call.version == one_leader.METADATA_VERSION else None
+
+
+def _key(call: Call[memoryview], only_leader: NodeId | None) -> tuple[str, str, int, NodeId | None, bytes]:
     """Return the cache key. Users who may see everything share the cached responses."""
     caller = call.session.caller
     user = "" if caller.unfiltered else f"{caller.generation} {caller.entries}"
-    return user, call.session.listener, call.version, bytes(call.request)
+    return user, call.session.listener, call.version, only_leader, bytes(call.request)
 
 
 class _Query:
@@ -140,7 +147,8 @@ class _Query:
         context = self._context
         topics = self._request.topics
         stamp = stamp_of(context)
-        answer = _Answer(context, call.version, stamp[1])
+        only_leader = _only_leader(call)
+        answer = _Answer(context, call.version, stamp[1], only_leader)
         if topics is None or (not topics and call.version == 0):
             known = context.services.router.topics.by_name
             await call.for_each(list(known), lambda name: self._add_known(answer, known.get(name)))
@@ -149,7 +157,7 @@ class _Query:
         operations = call.cluster_operations() if self._request.cluster_operations else NOT_ASKED
         body = answer.encoded(call.session.listener, operations)
         if answer.lasting:
-            context.metadata.put(stamp, _key(call), body, len(call.request))
+            context.metadata.put(stamp, _key(call, only_leader), body, len(call.request))
         return body
 
     def _add_known(self, answer: _Answer, topic: Topic | None) -> int:
@@ -193,19 +201,20 @@ class _Answer:
     ``nodes`` is the stamp of leaders and liveness. ``lasting`` says whether the response may be cached.
     """
 
-    def __init__(self, context: KafkaContext, version: int, nodes: object) -> None:
+    def __init__(self, context: KafkaContext, version: int, nodes: object, only_leader: NodeId | None) -> None:
         self.lasting = True
         self._context = context
         self._version = version
         self._nodes = nodes
+        self._only_leader = only_leader
         self._compact = version >= _FLEXIBLE
-        self._parts = _group_parts(context, version, self._compact)
+        self._parts = _group_parts(context, version, only_leader)
         self._topics: list[bytes] = []
 
     def add(self, topic: Topic, operations: int) -> int:
         """Add a user topic. ``operations`` are the client's authorized operations on it."""
         context = self._context
-        key = (self._version, topic.topic, topic.version, operations)
+        key = (self._version, self._only_leader, topic.topic, topic.version, operations)
         body = context.topics.get(self._nodes, key)
         if body is None:
             info = context.services.administration.topic_info(topic.name)
@@ -245,7 +254,7 @@ class _Answer:
 
     def _encode(self, code: int, name: str | None, uuid: bytes, info: TopicInfo | None, operations: int) -> bytes:
         if len(self._parts) < len(self._context.node.groups):  # Paxos groups were added between two steps
-            self._parts = _group_parts(self._context, self._version, self._compact)
+            self._parts = _group_parts(self._context, self._version, self._only_leader)
         version, compact, parts = self._version, self._compact, self._parts
         groups = () if info is None else info.groups
         out = bytearray(_INT16.pack(code))
@@ -290,15 +299,15 @@ def _put_brokers(
         out += _INT32.pack(context.controller())
 
 
-def _group_parts(context: KafkaContext, version: int, compact: bool) -> list[bytes]:
+def _group_parts(context: KafkaContext, version: int, only_leader: NodeId | None) -> list[bytes]:
     """Encode, for each Paxos group, the fields that its partitions share: leader, epoch and replicas."""
     alive = context.alive()
     parts = []
     for group in context.node.groups:
         lead, replicas = context.lead(group.id, alive), context.order(group.id)
         out = bytearray()
-        length, _, end = _writers(out, compact)
-        out += _INT32.pack(lead.leader)
+        length, _, end = _writers(out, version >= _FLEXIBLE)
+        out += _INT32.pack(lead.leader if only_leader is None else only_leader)
         if version >= 7:
             out += _INT32.pack(lead.epoch)
         lists = [replicas, [node for node in replicas if node in alive]]

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.batch import (
     ATTRIBUTE_CODEC,
@@ -39,10 +40,12 @@ from corgi.base.tuples import new
 from corgi.broker.access.appends import admitted
 from corgi.broker.kafka import joins
 from corgi.broker.kafka.api import Api, Call, error_of
+from corgi.broker.kafka.completed_headers import completed
 from corgi.broker.kafka.context import KafkaContext
 from corgi.broker.kafka.errors import Code, code_of
 from corgi.broker.kafka.forwarded_jobs import as_new_jobs
 from corgi.broker.kafka.hints import Hints
+from corgi.broker.kafka.one_leader import may_have_one_leader
 from corgi.broker.kafka.primitives import Reader, put_count, put_text
 from corgi.broker.kafka.transactional import unless_timed_out
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
@@ -66,6 +69,7 @@ _CURRENT_LEADER = 0  # the tag of a partition's leader
 _ACKS = (-1, 0, 1)
 _ANSWERED = (-1, 1)
 _MAGIC_AT = 16
+_MAX_TIMESTAMP_AT, _SIGN = 35, 0x80
 _HEAD = struct.Struct(">hi")  # acks, timeout ms
 _INT32 = struct.Struct(">i")
 _RESULT = struct.Struct(">ihqqq")  # partition, error, base offset, log append time, log start offset
@@ -295,6 +299,8 @@ def handle(call: Call[Request]) -> None:
         return
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
     caller = call.session.caller
+    may_be_kafkajs = may_have_one_leader(call)
+    with_digest = may_be_kafkajs and context.level >= levels.BATCH_DIGESTS
     topics: list[tuple[str, list[_Result]]] = []
     batches: list[_Batch] = []
     for name, parts in request.topics:
@@ -306,7 +312,7 @@ def handle(call: Call[Request]) -> None:
             if not caller.unchecked and not error and topic is not None and batch is not None:
                 error, batch = _authorized(call, topic, batch)
             group = GroupId(0) if topic is None else topic.group_of(partition)
-            if not error and not call.quiet and context.hosted_elsewhere(group):
+            if not (error or call.quiet or may_be_kafkajs) and context.hosted_elsewhere(group):
                 error = Code.NOT_LEADER_OR_FOLLOWER  # or the client would keep using this node
             if not error and request.transactional_id and _is_disk_full(context, group):
                 error = code_of(DISK_FULL)
@@ -315,6 +321,8 @@ def handle(call: Call[Request]) -> None:
             if not error and topic is not None and batch is not None:
                 if topic.settings.queues:
                     batch = as_new_jobs(batch, topic)
+                if with_digest or batch[_MAX_TIMESTAMP_AT] & _SIGN:
+                    batch = completed(batch, topic.settings.max_batch_bytes, with_digest=with_digest)
                 batches.append(_Batch(topic.topic, partition, batch, result, topic.settings.uses_append_time))
         topics.append((name, results))
     pending = _Pending(call, topics)
@@ -343,7 +351,7 @@ def _handle_single(call: Call[Request]) -> bool:
     group = topic.group_of(partition)
     if call.version < _FLEXIBLE or not session.context.node.groups[group].is_serving or _fault(data, call.version):
         return False
-    if request.transactional_id and _is_disk_full(session.context, group):
+    if data[_MAX_TIMESTAMP_AT] & _SIGN or (request.transactional_id and _is_disk_full(session.context, group)):
         return False
     if not session.caller.unchecked and not _is_plainly_permitted(call, name, data):
         return False
