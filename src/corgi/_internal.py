@@ -2,11 +2,13 @@
 
 from corgi.base.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies
+from corgi.client.admin.error_patterns import error_pattern
 from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name
 from corgi.client.admin.job_search import was_sent
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
 from corgi.client.admin.mirrors import consumer_groups
-from corgi.client.admin.queues import checked_stats, count_messages, pause_check
+from corgi.client.admin.queues import checked_stats, count_messages, count_succeeded, pause_check
+from corgi.client.admin.setting_texts import is_duration, setting_text
 from corgi.client.admin.topics import feature_level, history_of, read_previews
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
@@ -127,9 +129,11 @@ __all__ = [
     "consumer_groups",
     "continuing",
     "count_messages",
+    "count_succeeded",
     "dead_letter_other",
     "direct_publisher_of",
     "due_time",
+    "error_pattern",
     "fates_of",
     "feature_level",
     "finish_running",
@@ -141,6 +145,7 @@ __all__ = [
     "has_login",
     "has_password_file",
     "history_of",
+    "is_duration",
     "is_first_delivery",
     "is_function_of",
     "is_job_id",
@@ -179,6 +184,7 @@ __all__ = [
     "send_or_refuse",
     "send_outbox_value",
     "session_milliseconds",
+    "setting_text",
     "settler_of",
     "snapshot_of",
     "submit_outbox_job",

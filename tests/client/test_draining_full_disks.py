@@ -11,6 +11,7 @@ from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_work
 
 import corgi
 from corgi.base.limits import KIB
+from corgi.client.admin import disk_findings
 from corgi.contrib.jobs import Connection
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 from corgi.contrib.jobs.results import ResultStore
@@ -227,7 +228,7 @@ async def test_deleting_a_topic_frees_segments_that_it_shares(virtual_cluster, o
     assert {message.value for message in [one async for one in mq.replay("orders")]} == {JOB}
 
 
-async def test_status_warns_before_the_disk_is_full(virtual_cluster):
+async def test_status_warns_before_the_disk_is_full(virtual_cluster, monkeypatch):
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("events", partitions=1)
     await mq.topics.create("jobs", queues=True, keyless=True, partitions=1)
@@ -240,6 +241,8 @@ async def test_status_warns_before_the_disk_is_full(virtual_cluster):
     nodes(virtual_cluster)[1].counters["disk_full_in_s"] = 86_400.0
     assert (await mq.health())["warnings"] == []
     nodes(virtual_cluster)[1].counters["disk_full_in_s"] = 7200.0
+    assert [finding["code"] for finding in (await mq.health())["findings"]] == ["disk-filling"]  # the queue is tiny
+    monkeypatch.setattr(disk_findings, "FINISHED_BYTES_MIN", KIB)
     health = await mq.health()
     texts = {finding["code"]: finding["text"] for finding in health["findings"]}
     assert health["healthy"]

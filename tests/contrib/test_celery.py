@@ -58,6 +58,12 @@ def outcome(servers: str, topic: str, task_id: str, kind: str) -> str:
     raise AssertionError("the events ended")
 
 
+def finished_states(servers: str, topic: str, task_id: str) -> list[str]:
+    with corgi.connect_sync(servers) as mq:
+        finished = mq.jobs.finished(topic, group=jobs.GROUP).items
+    return [job.state for job in finished if job.message.header("id") == task_id.encode()]
+
+
 def test_cancelled_task_ends_its_chain_and_its_chord(app: Celery, servers: str) -> None:
     add, echo = app.tasks["add"], app.tasks["echo"]
     chained = (add.s(1, 1).set(countdown=3_600, task_id="chain-head") | add.s(1)).delay()
@@ -117,6 +123,7 @@ def test_retries_report_each_state_and_are_traced(app: Celery, servers: str) -> 
     assert result.get(PATIENCE_S, on_message=lambda meta: states.append(meta["status"])) == 2
     assert (states.count("PROGRESS"), states[-1]) == (3, "SUCCESS")
     assert outcome(servers, "shared.celery", result.id, "failed").startswith("KeyError: 'not yet'")
+    eventually_sync(lambda: finished_states(servers, "shared.celery", result.id) == ["succeeded"])
     result.forget()
     assert result.state == "PENDING"
 
@@ -154,7 +161,7 @@ def test_inspect_lists_delayed_tasks_and_events_arrive(app: Celery) -> None:
                 break
 
 
-def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery) -> None:
+def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery, servers: str) -> None:
     echo = idle.tasks["echo"]
     ranked = [echo.apply_async([priority], priority=str(priority)) for priority in (0, 9, 3)]
     expired, revoked = echo.apply_async([1], expires=0.001), echo.apply_async([2], countdown=1)
@@ -167,6 +174,9 @@ def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery)
             with pytest.raises(TaskRevokedError):
                 result.get(PATIENCE_S)
         assert [result.get(PATIENCE_S) for result in ranked] == [0, 9, 3]
+        topic = f"{idle.conf.broker_url.rpartition('/')[2]}.celery"
+        eventually_sync(lambda: finished_states(servers, topic, expired.id) == ["expired"])
+        eventually_sync(lambda: finished_states(servers, topic, revoked.id) == ["cancelled"])
     assert [result.result for result in sorted(ranked, key=lambda result: result.date_done)] == [9, 3, 0]
 
 

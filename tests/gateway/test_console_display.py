@@ -1,11 +1,13 @@
 """How the console displays values and tasks, and how it labels a lag's trend."""
 
+import time
 from collections.abc import Callable
 
 import pytest
 
-from corgi import Message
+from corgi import CorgiError, Message
 from corgi.client.admin.groups import GroupDescription, GroupUnit, OldestMessage
+from corgi.gateway.console import formats, settings
 from corgi.gateway.console.findings import of_cluster
 from corgi.gateway.console.formats import client_name
 from corgi.gateway.console.lag import GroupLag
@@ -84,6 +86,40 @@ def test_a_remedy_is_chosen_by_the_code_of_a_finding() -> None:
         ("bad", "Any wording: of a later release", "Check the network and the firewall between the two nodes."),
         ("warn", "Node 1 is unreachable soon", "Renew it"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [
+        (2 * 86_400 - 5, "in 2 d"),
+        (86_400 - 5, "in 1 d"),
+        (36 * 3_600, "in 36 h"),
+        (-3_590, "1 h ago"),
+        (-900, "15 min ago"),
+    ],
+)
+def test_relative_time_is_rounded(seconds: int, text: str) -> None:
+    assert formats.ago(int((time.time() + seconds) * 1000)) == text
+
+
+def test_remedy_keeps_the_case_of_its_command() -> None:
+    entry = {"code": "any", "severity": "warning", "text": "the queue is large: corgi topic alter jobs"}
+    [finding] = of_cluster({"findings": [entry], "paused": False})
+    assert (finding.text, finding.remedy) == ("The queue is large", "corgi topic alter jobs")
+
+
+@pytest.mark.parametrize(
+    ("typed", "stored", "shown"), [("7d", "604800000", "7d"), ("90m", "5400000", "1h30m"), ("-1", "-1", "no limit")]
+)
+def test_setting_in_milliseconds_is_a_duration(typed: str, stored: str, shown: str) -> None:
+    assert settings.parse_value("retention_ms", typed) == stored
+    assert settings.shown_value("retention_ms", stored) == shown
+
+
+@pytest.mark.parametrize("typed", ["7", "604800000", "7 days", "0", "9" * 400 + "d"])
+def test_retention_needs_a_valid_duration(typed: str) -> None:
+    with pytest.raises(CorgiError, match="retention_ms"):
+        settings.parse_value("retention_ms", typed)
 
 
 def test_lag_in_time_is_unknown_without_the_oldest_message() -> None:

@@ -117,7 +117,7 @@ async def test_viewer_sees_every_page_and_changes_nothing(monkeypatch: pytest.Mo
     async with shop_for("ann", monkeypatch) as (page, mq):
         await shows(page, "1 paused key", "rate 500/s", "0 0 29 2 *")
         await expect(page.locator("tbody tr td:first-child a")).to_have_text(["bill", "mail"])
-        await expect(page.locator("tbody tr td:nth-child(8)")).to_have_text(["1", "None"])
+        await expect(page.locator("tbody tr td:nth-child(9)")).to_have_text(["1", "None"])
 
         await page.get_by_role("link", name="bill", exact=True).click()
         await shows(page, f"{MARKUP}paused Paused")

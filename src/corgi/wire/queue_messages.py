@@ -412,7 +412,7 @@ class CountQueues(WireRequest, frozen=True, array_like=True, gc=False):
     """Asks for a consumer group's counts and controls in a partition.
 
     ``paused_keys``: include the keys that are paused or have limits of their own. ``list_from``: unless it is -1, also
-    list the unsettled offsets from there on.
+    list the unsettled offsets from there on. ``succeeded``: also count the succeeded jobs of a ``results_group``.
     """
 
     TYPE: ClassVar[int] = 57
@@ -421,6 +421,7 @@ class CountQueues(WireRequest, frozen=True, array_like=True, gc=False):
     group: str
     paused_keys: bool = False
     list_from: int = -1
+    succeeded: bool = False
 
     def check(self) -> None:
         _check_consumers(self)
@@ -448,6 +449,7 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     has_offsets: bool = False
     has_other_groups: bool = False
     due: int = 0
+    succeeded: tuple[int, bool] | None = None  # their number, and whether it is exact
 
 
 class PurgeQueues(WireRequest, frozen=True, array_like=True, gc=False):

@@ -216,10 +216,25 @@ async def test_plain_topic_cannot_postpone(mq, name):
 async def test_job_in_its_backoff_is_not_traced_as_limited(mq, name):
     await topic_with(mq, name, ("a", b"fail"))
     await mq.queues.configure(name, rate="1000/s", **G)
-    assert await kinds_of(mq, name, 0) == ["limited"]
+    assert await kinds_of(mq, name, 0) == ["no_worker"]
     worker = Worker(mq, name, backoff="1m")
     await worker.logs((0, 1))
     await worker.stop()
     assert await kinds_of(mq, name, 0) == ["failed"]
     await asyncio.sleep(120)
-    assert await kinds_of(mq, name, 0) == ["failed", "limited"]
+    assert await kinds_of(mq, name, 0) == ["failed", "no_worker"]
+
+
+async def test_job_is_traced_as_limited_only_beside_a_worker(mq, name):
+    await topic_with(mq, name, ("a", b"first"), ("b", b"second"))
+    await mq.queues.configure(name, concurrency=1, **G)
+    async with mq.receiver(name, **G) as receiver:
+        [running] = await receiver.receive()
+        assert await kinds_of(mq, name, 1 - running.offset) == ["limited"]
+
+
+async def test_submitted_job_is_traced_with_the_command_for_its_first_worker(mq, name):
+    await mq.topics.create(name, kind="tasks", partitions=1)
+    [trace] = await mq.trace((await mq.submit(name, b"x")).id)
+    assert (trace.events[-1].kind, trace.events[-1].group) == ("no_worker", "workers")
+    assert "corgi worker" in trace.events[-1].text

@@ -443,7 +443,7 @@ async def test_jobs_are_paused_counted_traced_and_run_by_priority(mq: corgi.Corg
         ("paused", "its consumer group is paused"),
     ]
     await mq.queues.resume(name, group="app")
-    assert (await mq.trace(name, at=(0, 1)))[0].events[-1].kind == "limited"
+    assert (await mq.trace(name, at=(0, 1)))[0].events[-1].kind == "no_worker"
     started, together = [], asyncio.Event()
 
     async def handle(message: corgi.Delivered[bytes]) -> None:

@@ -22,7 +22,9 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
 from corgi.broker.service.waiting_jobs import waiting_jobs
 from corgi.core.state.cursors import CursorKey
+from corgi.core.state.ending_ranges import Reason
 from corgi.core.state.index import PartitionLog
+from corgi.core.state.machine import Machine
 from corgi.core.state.settled import Settled
 from corgi.core.state.topics import Topic
 
@@ -92,6 +94,27 @@ def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | 
 def count_delayed(group: PaxosGroup, topic: TopicId) -> int:
     """Count a topic's timers in one Paxos group."""
     return group.machine.timers.by_id.counts.get(topic, 0)
+
+
+def count_succeeded(machine: Machine, log: PartitionLog, group: str) -> tuple[int, bool] | None:
+    """Return how many jobs have ever succeeded in a partition and whether that is exact, or None without results.
+
+    It is an estimate if endings are not recorded or forgotten, if a reopened job is open, or after a transaction, whose
+    marker has no ending.
+    """
+    if group != log.settings.results_group:
+        return None
+    endings, settled = machine.settled.endings_of(log), machine.settled_set(group, log)
+    first = min(machine.results_implied_from(log), log.end)
+    count = log.end - first - settled.count_open(max(first, log.start), log.end)
+    is_exact = not first and log.transactions is None and settled.next_open(log.start) >= endings.reopened_to
+    for index, (firsts, marks) in enumerate(endings.chunks):
+        ends = (*firsts[1:], min(endings.end_of(index), log.end))
+        for low, high, (reason, _, _) in zip(firsts, ends, marks, strict=True):
+            if reason > Reason.NO_RESULT and high > first:
+                count -= high - max(low, first)
+                is_exact = is_exact and reason < Reason.FORGOTTEN
+    return max(count, 0), is_exact
 
 
 class JobCensus:

@@ -21,7 +21,7 @@ from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Hold, Order, purging
-from corgi.broker.queues.job_counts import count_delayed, count_unsettled
+from corgi.broker.queues.job_counts import count_delayed, count_succeeded, count_unsettled
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -84,6 +84,7 @@ class Management(Service):
                 has_offsets(machine.cursors, key),
                 has_other_groups(machine.settled, machine.cursors, log, message.group),
                 unsettled.due,
+                count_succeeded(machine, log, message.group) if message.succeeded else None,
             )
 
     @handles(

@@ -21,6 +21,7 @@ from corgi.broker.trace.outcomes import Outcome, outcomes_of
 from corgi.broker.trace.provenance import Source, provenance_of, source_of
 from corgi.broker.trace.timeline import Timeline
 from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Settled
 from corgi.core.state.settlement_records import Settlement
 from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
@@ -30,6 +31,7 @@ WORK_PER_STEP = 500  # units of about two microseconds
 
 Producer = tuple[int, int]  # ID and epoch
 InFlight = Callable[[TopicId, int, int], list[tuple[str, str]]]  # topic, partition, offset -> (group, worker)
+HasTakers = Callable[[TopicId, int, str], bool]  # topic, partition, group -> whether it consumes without a session
 
 
 class Assembled(NamedTuple):
@@ -66,8 +68,15 @@ class Assembly:
     """One request. The history is read up to the moment at which the state is captured, so that the two agree."""
 
     def __init__(
-        self, host: ServiceHost, indexes: HistoryIndexes, in_flight: InFlight, group: PaxosGroup, log: PartitionLog
+        self,
+        host: ServiceHost,
+        indexes: HistoryIndexes,
+        in_flight: InFlight,
+        group: PaxosGroup,
+        log: PartitionLog,
+        has_takers: HasTakers = lambda *_: True,
     ) -> None:
+        self._has_takers = has_takers
         self._host = host
         self._indexes = indexes
         self._in_flight = in_flight
@@ -97,6 +106,8 @@ class Assembly:
         place, machine, now_ms = (self._log.topic, self._log.partition), self._group.machine, self._host.wall_ms()
         cursors = dict(machine.cursors.by_partition.get(place, {}))
         sets = dict(machine.settled.by_partition.get(place, {}))
+        results_group, expected = self._log.settings.results_group, self._with_results_group(sets)
+        attended = {name for name, one in expected.items() if one.workers or self._has_takers(*place, name)}
         for name, slice_ in cursors:
             self._slices[name] = max(self._slices.get(name, 0), slice_ + 1)
         holders = {offset: self._in_flight(*place, offset) for offset in self._timelines}
@@ -108,12 +119,16 @@ class Assembly:
                     covered = offset < cursor.offset or contains(cursor.ranges, offset)
                     timeline.cursor_state(name, slice_, self._slices[name], now_ms, covered=covered)
                 yield from self._spend(1)
-            for name, settled in sets.items():
-                timeline.settled_state(name, now_ms, settled=settled.has(offset))
+            for name, settled in expected.items():
+                if name in sets:
+                    timeline.settled_state(name, now_ms, settled=settled.has(offset))
                 if not settled.has(offset) and name not in dict(holders[offset]):
                     tried = settled.tries.get(offset)
                     is_due = tried is None or tried.not_before_ms <= elapsed_ms
-                    timeline.waiting_state(name, settled.controls, now_ms, is_due=is_due)
+                    timeline.waiting_state(
+                        name, settled.controls, now_ms, is_due=is_due, has_worker=name in attended,
+                        has_callers=name == results_group,
+                    )  # fmt: skip
                 yield from self._spend(1)
             for name, worker in holders[offset]:
                 timeline.in_flight(name, worker, now_ms)
@@ -139,6 +154,13 @@ class Assembly:
             yield None
 
     # -- the messages -------------------------------------------------------------------------------------------------
+
+    def _with_results_group(self, sets: dict[str, Settled]) -> dict[str, Settled]:
+        """Add the consumer group that callers wait for, which has no set before its first worker."""
+        name = self._log.settings.results_group
+        if not name or self._log.mirror is not None:
+            return sets
+        return sets | {name: self._group.machine.settled_set(name, self._log)}
 
     def _read_messages(self, offsets: Sequence[int]) -> Job[None]:
         size = 0

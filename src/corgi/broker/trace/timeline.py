@@ -42,6 +42,7 @@ EVENTS_MAX = 1_000  # of one message; the oldest are omitted
 PASSED = "the committed offset moved past the message; no acknowledgement is recorded"
 # With cleanup="settled", a reset also reopens the offsets of messages that were deleted when they were acknowledged.
 _DELETED_AFTER_REOPENING = "it was deleted before it was acknowledged again"
+_NO_WORKER = "no worker is attached; start one with: corgi worker MODULE:APP"
 _RESET = BROKER_NAMES[Cause.RESET]
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_OUTCOME = Outcome()
@@ -235,9 +236,14 @@ class Timeline:
     def in_flight(self, name: str, worker: str, now_ms: int) -> None:
         self._current.append(EventInfo(now_ms, "in_flight", name, worker))
 
-    def waiting_state(self, name: str, controls: Controls, now_ms: int, *, is_due: bool) -> None:
-        """Report the pause that applies to a waiting message, or else the limits once its backoff has ended."""
-        if self.record is None:
+    def waiting_state(
+        self, name: str, controls: Controls, now_ms: int, *, is_due: bool, has_worker: bool, has_callers: bool
+    ) -> None:
+        """Report the pause that applies to a waiting message, or else the limits once its backoff has ended.
+
+        No limit is the cause while there is no worker. That is also reported for a consumer group with callers.
+        """
+        if self.record is None or self._aborted:
             return
         key = self.record.key
         limits = {"concurrency": controls.concurrency, "rate": controls.rate}
@@ -247,6 +253,8 @@ class Timeline:
         if controls.paused or key in controls.paused_keys:
             text = f"its {'consumer group' if controls.paused else 'key'} is paused"
             self._current.append(EventInfo(now_ms, "paused", name, text=text))
+        elif is_due and not has_worker and (has_callers or any(limits.values())):
+            self._current.append(EventInfo(now_ms, "no_worker", name, text=_NO_WORKER))
         elif is_due and (text := ", ".join([f"{limit}={value}" for limit, value in limits.items() if value])):
             self._current.append(EventInfo(now_ms, "limited", name, text=f"it waits under {text}"))
 

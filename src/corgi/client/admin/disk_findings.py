@@ -7,7 +7,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from corgi.base.formatting import format_bytes, format_duration
-from corgi.base.limits import DISK_WARNING_S
+from corgi.base.limits import DISK_WARNING_S, MIB
 
 if TYPE_CHECKING:
     from corgi.wire.messages import StatusReply
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 FREE_SPACE = "trim or delete topics, shorten retention, or add disk space"
 TOPICS_MAX = 3  # named in a finding
 TREND_S = 3600.0  # the period of a node's forecast
+FINISHED_BYTES_MIN = 16 * MIB  # deleting less frees no noticeable space
 SMALL_SHARE = 0.1  # of the space lost in that period: topics that hold less are not the cause
 
 
@@ -44,7 +45,7 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
             text = f"the disk of node {reply.node} will be full in about {format_duration(left_s)} at the present rate"
             warnings.append(("disk-filling", f"{text}: {_filling_remedy(reply, left_s)}"))
     usages = sorted((usage for reply in replies for usage in reply.disk_usage), key=lambda usage: usage.finished_bytes)
-    queues = {usage.topic: usage for usage in usages if 2 * usage.finished_bytes > usage.bytes}
+    queues = {usage.topic: usage for usage in usages if usage.finished_bytes > max(usage.bytes / 2, FINISHED_BYTES_MIN)}
     for name, usage in sorted(queues.items()):
         text = f"the queue {name} keeps {format_bytes(usage.finished_bytes)} of finished jobs"
         alter = f"corgi topic alter {name} --config"
@@ -53,7 +54,7 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
             remedy = f"run: {alter} min_compaction_lag_ms=0"
         else:
             remedy = f"name all its consumer groups in: {alter} cleanup=settled --config cleanup_groups=GROUPS"
-        warnings.append(("finished-jobs-kept", f"{text}; to delete them, {remedy}"))
+        warnings.append(("finished-jobs-kept", f"{text}: to delete them, {remedy}"))
     return warnings
 
 

@@ -170,6 +170,16 @@ class GroupQueues:
             sum(one.postponed - one.due for one in counts),
         )
 
+    async def succeeded(self) -> tuple[int, bool] | None:
+        """Return how many jobs have ever succeeded and whether that is exact, or None if the nodes do not know."""
+        route = self._route
+        requests = [q.CountQueues(route.topic, one, self._group, succeeded=True) for one in range(route.partitions)]
+        replies = await asyncio.gather(*[self._ask(request, q.CountQueuesReply) for request in requests])
+        counts = [reply.succeeded for reply in replies if reply.succeeded is not None]
+        if len(counts) < len(replies):
+            return None
+        return sum(count for count, _ in counts), all(is_exact for _, is_exact in counts)
+
     async def controls(self) -> QueueControls:
         stored = [reply.controls or NO_CONTROLS for reply in await self._count(paused_keys=True)]
         keys, first = sorted([key for one in stored for key in one.paused_keys]), stored[0]

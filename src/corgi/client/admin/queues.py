@@ -538,6 +538,11 @@ async def count_messages(queues: Queues, topic: str, group: str) -> QueueStats:
     return await (await queues._of(topic, group)).counts()
 
 
+async def count_succeeded(queues: Queues, topic: str, group: str) -> tuple[int, bool] | None:
+    """See ``GroupQueues.succeeded``. Pass `mq.queues`."""
+    return await (await queues._of(topic, group)).succeeded()
+
+
 async def checked_stats(queues: Queues, topic: str, group: str) -> tuple[QueueStats, bool]:
     """Return `mq.queues.stats`, and whether the user may count its dead letters. Pass `mq.queues`."""
     return await (await queues._of(topic, group)).checked_stats()

@@ -21,6 +21,7 @@ from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_difference
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin import result_topics
 from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.admin.setting_texts import setting_text
 from corgi.client.admin.stored_sizes import StoredSize, measure
 from corgi.client.admin.unused_settings import warn_of_unused_settings
 from corgi.client.arguments import (
@@ -673,9 +674,7 @@ def _config_text(config: Mapping[str, object]) -> dict[str, str | None]:
     for key, value in config.items():
         if value is not None and not isinstance(value, str | int | float):
             raise CorgiError("invalid-argument", f"{key} must be text, a number or None, not {value!r}")
-    return {
-        key: value if value is None or isinstance(value, str) else str(value).lower() for key, value in config.items()
-    }
+    return {key: None if value is None else setting_text(key, value) for key, value in config.items()}
 
 
 def _group_list(names: Sequence[str]) -> str:

@@ -13,7 +13,7 @@ from corgi.client.messages import Message
 Kind = Literal[
     "published", "made", "uncommitted", "aborted", "scheduled", "cancelled", "released",
     "given", "in_flight", "failed", "done", "dead", "reopened", "purged", "expired", "skipped", "passed", "unknown",
-    "paused", "limited", "postponed", "expedited", "filtered", "continued",
+    "paused", "limited", "postponed", "expedited", "filtered", "continued", "no_worker",
 ]  # fmt: skip
 
 

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar, cast
 
-from corgi.base.errors import CorgiError, write_error
+from corgi.base.errors import CorgiError, reworded, write_error
 from corgi.base.origin_headers import is_named
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
@@ -88,6 +88,8 @@ def write_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Cor
             return await function(*args, **kwargs)
         except CorgiError as error:
             reported = write_error(error, in_doubt=error.in_doubt or call.has_effect or call.unfinished > 0)
+            if reported.code == "no-quorum" and reported.in_doubt:  # unlike the others, it reads like a refusal
+                reported = reworded(reported, f"{reported.message.removesuffix('.')}; the outcome is unknown")
             if reported is error:
                 raise
             raise reported from error

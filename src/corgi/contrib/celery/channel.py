@@ -12,6 +12,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -40,6 +41,7 @@ EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
 NOT_FOUND = 404
 REQUEUE_S = 0.001
 _delivery_tags = itertools.count(1)
+delivering: ContextVar[Message | None] = ContextVar("corgi_delivering", default=None)  # during a consumer's callback
 
 
 class Owner(Protocol):
@@ -426,7 +428,8 @@ class Channel(StdChannel):  # type: ignore[misc]
                     continue
                 if len(sources) > 1:
                     self._sources = sources[at + 1 :] + sources[: at + 1]
-                receiver.callback(message)
+                with delivering.set(message):
+                    receiver.callback(message)
                 if not (message.starts_later or message.acknowledged):
                     message.start()
                 return True

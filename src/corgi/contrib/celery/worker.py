@@ -28,7 +28,7 @@ from corgi import Corgi
 from corgi._internal import Reason, allows_attempt
 from corgi.contrib.celery import contexts, etas, prefetched, records
 from corgi.contrib.celery.broker import JOB_FIELD
-from corgi.contrib.celery.channel import Message
+from corgi.contrib.celery.channel import Message, delivering
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.transport import DRIVER, Transport
 from corgi.contrib.jobs import lifecycle
@@ -47,6 +47,7 @@ def install() -> None:
     Mingle.compatible_transports.add(DRIVER)
     Gossip.compatible_transports.add(DRIVER)
     signals.task_received.connect(_task_received)
+    signals.task_revoked.connect(_revoked_on_arrival)
     Panel.data["scheduled"] = Panel.data["dump_schedule"] = partial(_scheduled, Panel.data["scheduled"])
 
 
@@ -140,8 +141,20 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
+def _revoked_on_arrival(request: Any, expired: bool, **_: Any) -> None:
+    """Celery discards such a task before `task_received`, so its request has none of the methods above."""
+    message = delivering.get()
+    if message is None or message.arrival.lease is None or message.starts_later:
+        return
+    if message.headers.get("id") == request.id:
+        _record_discarded(message, expired)
+
+
 def _revoked(request: Any, is_expired: bool) -> None:
-    message = request.message
+    _record_discarded(request.message, is_expired)
+
+
+def _record_discarded(message: Any, is_expired: bool) -> None:
     message.channel.settle(partial(lifecycle.record_discarded, message.arrival.lease, is_expired=is_expired))
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from corgi import TopicDescription
 from corgi.gateway.console.formats import count, duration, url
-from corgi.gateway.console.lag import GroupLag
+from corgi.gateway.console.functions import is_function
+from corgi.gateway.console.lag import START_WORKER, GroupLag
 from corgi.gateway.console.letter_index import DeadCounts
 
 LAG_S_MIN = 30.0  # a smaller lag is not reported
 LAGGING_GROUPS_MAX = 5
+NAMES_MAX = 3
 # Remedies by the codes of ``client.admin.health``. For other codes, the remedy follows a colon in the finding's text.
 _REMEDIES = {
     "starting": "Wait a few seconds.",
@@ -77,24 +80,39 @@ def of_cluster(report: Mapping[str, Any]) -> list[Finding]:
     return findings
 
 
-def of_consumers(lags: Iterable[GroupLag], dead: DeadCounts) -> list[Finding]:
-    """Return the consumer groups that have a high lag that is not shrinking, or dead letters."""
-    findings: list[Finding] = []
-    for lag in sorted(lags, key=lambda lag: -lag.behind_s):
-        if (
-            lag.behind_s >= LAG_S_MIN
-            and len(findings) < LAGGING_GROUPS_MAX
-            and (trend := lag.trend).tone in ("warn", "bad")
-        ):
-            text = f"{lag.description.name} is {duration(lag.behind_s)} behind"
-            findings.append(Finding("warn", text, trend.detail, url("/group", name=lag.description.name)))
+def of_consumers(lags: Iterable[GroupLag], dead: DeadCounts, topics: Mapping[str, TopicDescription]) -> list[Finding]:
+    """Return the consumer groups and functions that have a high lag that is not shrinking, or dead letters."""
+    parts = [part for lag in lags for part in lag.topics.values() or [lag]]
+    late = [part for part in parts if part.behind_s >= LAG_S_MIN and part.trend.tone in ("warn", "bad")]
+    findings = [_of_lag(part) for part in sorted(late, key=lambda part: -part.behind_s)[:LAGGING_GROUPS_MAX]]
     if sources := [source for source, size in dead.sizes.items() if size]:
-        names = sorted({source.group for source in sources})
-        groups = ", ".join(names) if len(names) <= 3 else count(len(names), "consumer group")
-        text = f"{count(dead.total, 'dead letter')} in {groups}"
+        names = sorted({one.topic if is_function(topics.get(one.topic), one.group) else one.group for one in sources})
+        places = ", ".join(names[:NAMES_MAX]) + (f" and {len(names) - NAMES_MAX} more" if names[NAMES_MAX:] else "")
+        text = f"{count(dead.total, 'dead letter')} in {places}"
         findings.append(Finding("warn", text, "Fix the cause of each error, then retry the messages.", "/dead-letters"))
     return findings
 
 
+def of_unstarted(topic: str, jobs: int) -> Finding:
+    """Return the finding for a function that no worker has ever run, and which therefore has no lag."""
+    return Finding(
+        "warn", f"The function {topic} has {count(jobs, 'job')} and no worker", START_WORKER, _app_link(topic)
+    )
+
+
+def _app_link(topic: str) -> str:
+    return url("/queues/app", name=topic.partition(".")[0])
+
+
+def _of_lag(lag: GroupLag) -> Finding:
+    group, behind = lag.description.name, duration(lag.behind_s)
+    if lag.counts is not None:
+        return Finding("warn", f"The function {lag.topic} is {behind} behind", lag.trend.detail, _app_link(lag.topic))
+    text = f"{group} is {behind} behind" + (f" in {lag.topic}" if lag.topic else "")
+    return Finding("warn", text, lag.trend.detail, url("/group", name=group))
+
+
 def _capitalized(text: str) -> str:
-    return text[:1].upper() + text[1:]
+    """Capitalize a sentence, unless it starts with a command or a name."""
+    word = text.partition(" ")[0]
+    return text[:1].upper() + text[1:] if word.isalpha() and word != "corgi" else text

@@ -9,6 +9,7 @@ from urllib.parse import quote, urlencode
 from corgi._internal import as_datetime
 
 MISSING = "–"
+_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 _MEMBER_SUFFIX = re.compile(r"-[0-9a-f]{16}(?:-[0-9a-f]+)?(?=, |$)")
 
 
@@ -41,19 +42,24 @@ def duration(seconds: float) -> str:
         return f"{seconds * 1000:.0f} ms" if seconds > 0 else "0 s"
     if seconds < 60:
         return f"{seconds:.1f} s".replace(".0", "") if seconds < 10 else f"{int(seconds)} s"
-    units = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
-    (size, name), (small, small_name) = next(units[at : at + 2] for at in range(3) if seconds >= units[at][0])
+    (size, name), (small, small_name) = next(_UNITS[at : at + 2] for at in range(3) if seconds >= _UNITS[at][0])
     whole, rest = divmod(int(seconds), size)
     return f"{whole} {name}" + (f" {rest // small} {small_name}" if rest >= small else "")
 
 
 def ago(timestamp_ms: int) -> str:
-    """Format a time relative to now: "12 s ago", "in 3 min"."""
+    """Format a time relative to now, rounded to one unit: "12 s ago", "in 36 h"."""
     seconds = round(time.time() - timestamp_ms / 1000)
     if not seconds:
         return "now"
-    text = " ".join(duration(abs(seconds)).split()[:2])
+    size, unit = next((size, unit) for size, unit in _UNITS if size == 1 or _suits(abs(seconds) / size))
+    text = f"{abs(seconds) / size:.0f} {unit}"
     return f"{text} ago" if seconds > 0 else f"in {text}"
+
+
+def _suits(amount: float) -> bool:
+    """Return whether a unit is precise enough for this amount of it."""
+    return amount > 1.95 or abs(amount - 1) < 0.05
 
 
 def iso(timestamp_ms: int) -> str:

@@ -26,6 +26,7 @@ KINDS = {
     "reopened": ("Queued again", "info"),
     "continued": ("Continued as a new message", "info"),
     "paused": ("Paused", "warn"),
+    "no_worker": ("No worker", "warn"),
     "limited": ("Limited", "info"),
     "postponed": ("Postponed", "info"),
     "expedited": ("Run now", "info"),
@@ -87,7 +88,7 @@ def history(events: Sequence[TraceEvent], consumers: Iterable[str]) -> History:
 
 def _lane(group: str, entries: list[Entry]) -> Lane:
     if not entries:
-        return Lane(group, "Waiting", "idle", "not handled yet", [], 0)
+        return Lane(group, "Pending", "idle", "not handled yet", [], 0)
     last, failures = entries[-1], sum(entry.event.kind == "failed" for entry in entries)
     label, summary = last.label, f"after {last.after}"
     if failures and last.event.kind != "failed":
@@ -95,7 +96,7 @@ def _lane(group: str, entries: list[Entry]) -> Lane:
     if last.event.kind == "failed" and last.event.again:
         label, summary = "Retrying", f"next attempt {ago(last.event.again)}"
     elif last.event.kind == "postponed" and last.event.again:
-        summary = f"runs again {ago(last.event.again)}"
+        label, summary = "Waiting", f"until its next run, {ago(last.event.again)} at the latest"
     omitted = max(len(entries) - EVENTS_SHOWN, 0)
     shown = entries[: EVENTS_SHOWN // 2] + entries[EVENTS_SHOWN // 2 + omitted :]
     return Lane(group, label, last.tone, summary, shown, omitted)

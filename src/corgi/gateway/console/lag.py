@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi import GroupDescription, Lateness, OldestMessage
-from corgi.gateway.console.formats import duration
+from corgi import GroupDescription, Lateness, OldestMessage, QueueStats
+from corgi.gateway.console.formats import count, duration
 from corgi.gateway.console.series import Series, slope
 
 UNITS_MAX = 32  # the partitions with the most lag, whose oldest message is read
+TOPICS_MAX = 32  # of a group of queue workers, those with the most lag are diagnosed
 CURRENT_S = 3.0  # commits are periodic, so a smaller lag means nothing
 TREND_S = 30.0
 TREND_MIN_S = 4.0
 STUCK_S = 15.0
 RATE_MIN_S = 1.5
+START_WORKER = "Start one with: corgi worker MODULE:APP"
 
 
 class Trend(NamedTuple):
@@ -24,11 +26,26 @@ class Trend(NamedTuple):
     detail: str
 
 
-class GroupLag:
-    """The latest description of a consumer group, and the history of its lag and rates."""
+_UP_TO_DATE = Trend("Up to date", "good", "Messages are handled as they arrive.")
+_TONES = ("bad", "warn", "idle", "good")
 
-    def __init__(self, description: GroupDescription) -> None:
+
+class GroupLag:
+    """The latest description of a consumer group, and the history of its lag and rates.
+
+    Queue workers often serve unrelated topics, like all functions of all apps. So each topic is diagnosed separately.
+
+    Attributes:
+        topics: For queue workers, the parts of the topics that lag.
+        topic: The topic of such a part, or "".
+        counts: The jobs of such a part, if the topic is a function's queue.
+    """
+
+    def __init__(self, description: GroupDescription, topic: str = "") -> None:
         self.description = description
+        self.topics: dict[str, GroupLag] = {}
+        self.topic = topic
+        self.counts: QueueStats | None = None
         self.oldest: list[OldestMessage] = []  # oldest first
         self.behind_s = 0.0
         self.seconds, self.messages, self.incoming, self.finished = Series(), Series(), Series(), Series()
@@ -67,9 +84,15 @@ class GroupLag:
     @property
     def trend(self) -> Trend:
         """Whether the lag is getting better, and why not."""
+        if self.topics:
+            worst = min(self.topics.values(), key=lambda part: (_TONES.index(part.trend.tone), -part.behind_s))
+            trend = worst.trend
+            return trend if trend == _UP_TO_DATE else trend._replace(detail=f"{worst.topic}: {trend.detail}")
         lag = self.description.lag
         if not lag or (self.oldest and self.behind_s < CURRENT_S):
-            return Trend("Up to date", "good", "Messages are handled as they arrive.")
+            return _UP_TO_DATE
+        if (of_function := self._trend_of_function()) is not None:
+            return of_function
         points = self.messages.since(self.at - TREND_S)
         moving = any(rate for _, rate in self.finished.since(self.at - STUCK_S))
         if not self.consumers and not moving:
@@ -86,3 +109,15 @@ class GroupLag:
         if ready_in_s := Lateness.estimate(self.oldest, lag, growth, self.at).ready_in_s:
             return Trend("Catching up", "good", f"At this rate, the backlog is gone in {duration(ready_in_s)}.")
         return Trend("Falling behind", "warn", f"The backlog grows by {growth:,.1f} messages per second.")
+
+    def _trend_of_function(self) -> Trend | None:
+        """Return the diagnosis that a function's counts give, if any. A flow may run long after its submission."""
+        if (counts := self.counts) is None:
+            return None
+        if counts.paused:
+            return Trend("Paused", "warn", "Its jobs start when you resume it.")
+        if not self.consumers:
+            return Trend("No worker", "bad", f"No worker runs it. {START_WORKER}")
+        if counts.retrying:
+            return Trend("Failing", "warn", f"{count(counts.retrying, 'job')} failed, and will be retried.")
+        return None if counts.ready else Trend("Running", "good", "Workers have all jobs that are due.")

@@ -12,15 +12,20 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from corgi import Corgi, DeadLetters, GroupSummary, Identity, Resolution, TopicDescription
+from msgspec.structs import replace
+
+from corgi import Corgi, DeadLetters, GroupDescription, GroupSummary, GroupUnit, Identity, Resolution, TopicDescription
+from corgi._internal import count_messages
 from corgi.base.errors import CorgiError
 from corgi.base.letter_topics import LetterTopic, letter_topics
 from corgi.base.part_names import is_bookkeeper
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.callers import Credentials
 from corgi.gateway.console.feed import Feed
-from corgi.gateway.console.lag import UNITS_MAX, GroupLag
+from corgi.gateway.console.functions import is_function
+from corgi.gateway.console.lag import TOPICS_MAX, UNITS_MAX, GroupLag
 from corgi.gateway.console.letter_index import DeadCounts, LetterIndex, Source
+from corgi.gateway.console.queue_counts import if_known
 from corgi.gateway.console.series import FINE_S, Series
 from corgi.gateway.pool import ClientPool
 
@@ -33,6 +38,7 @@ TOPIC_SERIES_MAX = 200
 SOURCES_MAX = 100
 FEEDS_MAX = 256
 AT_ONCE = 8
+TOPIC_UNITS_MIN = 4  # the partitions of each lagging topic whose oldest message is read
 TOPICS_AT_ONCE = 1_000  # per event loop iteration
 
 
@@ -116,9 +122,33 @@ class Monitor:
         """Describe a consumer group and add the result to its history."""
         description = await mq.groups.describe(name)
         lag = self.group_lags.setdefault(name, GroupLag(description))
-        oldest = await mq.groups.oldest(description, limit=UNITS_MAX, known=lag.oldest)
+        lag.topics = await self._sample_topics(mq, lag, description) if description.kind == "queues" else {}
+        if lag.topics:
+            oldest = sorted([one for part in lag.topics.values() for one in part.oldest], key=lambda one: one.timestamp)
+        else:
+            oldest = await mq.groups.oldest(description, limit=UNITS_MAX, known=lag.oldest)
         lag.record(time.time(), description, oldest)
         return lag
+
+    async def _sample_topics(self, mq: Corgi, lag: GroupLag, group: GroupDescription) -> dict[str, GroupLag]:
+        units: dict[str, list[GroupUnit]] = {}
+        for unit in group.units:
+            units.setdefault(unit.topic, []).append(unit)
+        parts = {topic: replace(group, units=tuple(some)) for topic, some in units.items()}
+        lagging = sorted([topic for topic in parts if parts[topic].lag], key=lambda topic: -parts[topic].lag)
+        known, slots = await self._known(self.topics), asyncio.Semaphore(AT_ONCE)
+
+        async def sample(topic: str) -> tuple[str, GroupLag]:
+            part = lag.topics.get(topic) or GroupLag(parts[topic], topic)
+            async with slots:
+                limit = max(UNITS_MAX // len(lagging), TOPIC_UNITS_MIN)
+                oldest = await mq.groups.oldest(parts[topic], limit=limit, known=part.oldest)
+                if is_function(known.get(topic), group.name):
+                    part.counts = await if_known(count_messages(mq.queues, topic, group.name))
+            part.record(time.time(), parts[topic], oldest)
+            return topic, part
+
+        return dict(await asyncio.gather(*map(sample, lagging[:TOPICS_MAX])))
 
     def poll(self) -> None:
         """Start the samples that are due."""

@@ -164,7 +164,8 @@ class Console:
                 error = error_of(exception)
             if error.code == "authentication-failed":
                 return self._respond(await self._logins.after_refusal(request, frame), frame, 303)
-            return self._respond(page("error", error=error), frame, status_of(error))
+            in_doubt = error.in_doubt and request.method == "POST"
+            return self._respond(page("error", error=error, in_doubt=in_doubt), frame, status_of(error))
 
         return route(path, http_method=["GET", "POST"])(handle)
 

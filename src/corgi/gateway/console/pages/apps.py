@@ -1,20 +1,24 @@
-"""The functions of an app, side by side. The cluster stores no apps: a function is a queue named ``APP.FUNCTION``."""
+"""The functions of an app, side by side, and their errors."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-from corgi import Corgi, CorgiError, Page, QueueControls, Schedule, TopicDescription, WorkerDescription
-from corgi._internal import is_function_of
+from corgi import Corgi, Page, QueueControls, Schedule, WorkerDescription
+from corgi._internal import count_succeeded, error_pattern
 from corgi.base.job_results import GROUP_DEFAULT
+from corgi.gateway.console.formats import url
+from corgi.gateway.console.functions import app_of
+from corgi.gateway.console.letter_index import Source
 from corgi.gateway.console.monitor import AT_ONCE
-from corgi.gateway.console.queue_counts import counts_of
-from corgi.gateway.console.visit import Result, View, Visit, page
+from corgi.gateway.console.queue_counts import counts_of, if_known
+from corgi.gateway.console.visit import ROWS, Result, View, Visit, page
 
-T = TypeVar("T")
+ERRORS_SHOWN = 3  # of each function's retrying jobs, and of its dead letters
 WORKERS_COUNTED = 20
 SCHEDULES_READ = 4  # one more than the page shows
 
@@ -22,10 +26,21 @@ SCHEDULES_READ = 4  # one more than the page shows
 class Function(NamedTuple):
     """One row. A part is None if the viewer may not see it, or the nodes cannot report it."""
 
-    counts: Mapping[str, object] | None
+    counts: Mapping[str, Any] | None
+    succeeded: tuple[int, bool] | None  # the number, and whether it is exact
     controls: QueueControls | None
     workers: Page[WorkerDescription] | None
     schedules: Sequence[Schedule] | None
+
+
+class Failure(NamedTuple):
+    """The jobs of a function that are in one state with one pattern of errors."""
+
+    topic: str
+    state: str
+    error: str
+    jobs: int
+    link: str
 
 
 async def app(visit: Visit) -> Result:
@@ -36,13 +51,14 @@ async def app(visit: Visit) -> Result:
     shown = visit.slice(topics)
     functions = monitor.feed(("functions", *shown.rows), partial(_functions, shown.rows))
     await visit.load(functions)
-    return page("app", name=name, group=GROUP_DEFAULT, shown=shown, functions=functions.value)
-
-
-def app_of(topic: TopicDescription) -> str:
-    """Return the app of a function's queue, or "" for any other topic."""
-    name = topic.name.partition(".")[0]
-    return name if is_function_of(name, topic) else ""
+    rows = list(zip(shown.rows, functions.value or (), strict=False))
+    unattended = [topic.partition(".")[2] for topic, one in rows if one.workers is not None and not one.workers.items]
+    found = await asyncio.gather(*[_failures(visit, topic, one.counts) for topic, one in rows if one.counts])
+    failures = sorted([failure for some in found for failure in some], key=lambda failure: -failure.jobs)
+    return page(
+        "app", name=name, group=GROUP_DEFAULT, shown=shown, functions=functions.value, failures=failures,
+        unattended=unattended,
+    )  # fmt: skip
 
 
 async def deploy_effects(visit: Visit, topic: str, subject: str) -> list[str]:
@@ -59,22 +75,37 @@ async def _functions(topics: Sequence[str], mq: Corgi) -> list[Function]:
     async def describe(topic: str) -> Function:
         async with slots:
             return Function(
-                await _if_known(counts_of(topic, GROUP_DEFAULT, mq)),
-                await _if_known(mq.queues.controls(topic, group=GROUP_DEFAULT)),
-                await _if_known(mq.queues.workers(topic, group=GROUP_DEFAULT, limit=WORKERS_COUNTED)),
-                await _if_known(mq.schedules.list(topic, limit=SCHEDULES_READ)),
+                await if_known(counts_of(topic, GROUP_DEFAULT, mq)),
+                await if_known(count_succeeded(mq.queues, topic, GROUP_DEFAULT)),
+                await if_known(mq.queues.controls(topic, group=GROUP_DEFAULT)),
+                await if_known(mq.queues.workers(topic, group=GROUP_DEFAULT, limit=WORKERS_COUNTED)),
+                await if_known(mq.schedules.list(topic, limit=SCHEDULES_READ)),
             )
 
     return await asyncio.gather(*map(describe, topics))
 
 
-async def _if_known(query: Awaitable[T]) -> T | None:
-    try:
-        return await query
-    except CorgiError as error:
-        if error.code not in ("permission-denied", "unknown-topic"):
-            raise
-        return None
+async def _retry_errors(topic: str, mq: Corgi) -> list[tuple[str, int]]:
+    """Return the commonest patterns among the errors of the first retrying jobs, each with its number of jobs."""
+    jobs = await mq.jobs.list(topic, group=GROUP_DEFAULT, state="retrying", limit=ROWS)
+    return Counter([error_pattern(job.error) for job in jobs.items]).most_common(ERRORS_SHOWN)
+
+
+async def _failures(visit: Visit, topic: str, counts: Mapping[str, Any]) -> list[Failure]:
+    """Return a function's commonest errors, as far as they are known yet, and the viewer may read them."""
+    failures, scope = [], {"topic": topic, "group": GROUP_DEFAULT}
+    if counts["retrying"]:
+        errors = await visit.monitor.feed(("retry errors", topic), partial(_retry_errors, topic)).get()
+        link = url("/queues/jobs", state="retrying", **scope)
+        failures += [Failure(topic, "retrying", *error, link) for error in errors or [("", counts["retrying"])]]
+    if counts["dead"]:
+        index, feed = visit.monitor.letters(Source(topic, GROUP_DEFAULT))
+        await feed.get()
+        failures += [
+            Failure(topic, "dead", error.pattern, error.size, url("/dead-letters/error", error=error.id, **scope))
+            for error in index.groups[:ERRORS_SHOWN]
+        ] or [Failure(topic, "dead", "", counts["dead"], url("/dead-letters", **scope))]
+    return failures
 
 
 ROUTES: dict[str, View] = {"/queues/app": app}

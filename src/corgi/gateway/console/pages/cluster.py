@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 from corgi import StopCheck
 from corgi.base.errors import CorgiError
+from corgi.base.job_results import GROUP_DEFAULT
 from corgi.base.memory import USES
 from corgi.gateway.console import findings
 from corgi.gateway.console.feed import Feed
+from corgi.gateway.console.functions import app_of
 from corgi.gateway.console.letter_index import NOT_COUNTED
+from corgi.gateway.console.pages.topics import listed_topics
+from corgi.gateway.console.queue_counts import counts_of
 from corgi.gateway.console.visit import Result, View, Visit, page
 
 TOP_ROWS = 5
@@ -23,11 +28,16 @@ async def overview(visit: Visit) -> Result:
     report, _ = await asyncio.gather(_report(visit), visit.load(monitor.totals, monitor.lags, monitor.dead))
     lags = sorted((monitor.lags.value or {}).values(), key=lambda lag: (-lag.behind_s, lag.description.name))
     dead, totals = monitor.dead.value or NOT_COUNTED, monitor.totals.value or {}
-    busy = sorted(monitor.topic_rates.keys() & totals.keys(), key=lambda name: (-(totals[name].rate or 0), name))
-    found = (findings.of_cluster(report) if report else []) + findings.of_consumers(lags, dead)
+    known = monitor.topics.value or {}
+    names, _ = listed_topics(visit, list(known.values()))
+    measured = monitor.topic_rates.keys() & totals.keys() & {*names}
+    busy = sorted(measured, key=lambda name: (-(totals[name].rate or 0), name))
+    apps = sorted(set(filter(None, map(app_of, known.values()))))
+    found = (findings.of_cluster(report) if report else []) + findings.of_consumers(lags, dead, known)
+    found += await _unstarted_functions(visit)
     return page(
         "overview", report=report, findings=found, lags=lags[:TOP_ROWS], dead=monitor.dead.value,
-        topics=[(name, totals[name]) for name in busy[:TOP_ROWS]], monitor=monitor,
+        topics=[(name, totals[name]) for name in busy[:TOP_ROWS]], monitor=monitor, apps=apps, topic_count=len(names),
     )  # fmt: skip
 
 
@@ -47,6 +57,23 @@ async def node(visit: Visit) -> Result:
         raise CorgiError("not-found", f"there is no node {number}", hint="the Cluster page lists the nodes")
     stop, rates = (stops.value or {}).get(number), visit.monitor.node_rates.get(number)
     return page("node", node=found, report=report, stop=stop, rates=rates, memory_uses=USES)
+
+
+async def _unstarted_functions(visit: Visit) -> list[findings.Finding]:
+    monitor = visit.monitor
+    if monitor.lags.value is None:
+        return []
+    workers = monitor.lags.value.get(GROUP_DEFAULT)
+    started = {unit.topic for unit in workers.description.units} if workers else set()
+    known, totals = monitor.topics.value or {}, monitor.totals.value or {}
+    topics = [name for name in totals if totals[name].stored and name in known and name not in started]
+    feeds = {
+        topic: monitor.feed(("stats", (topic, GROUP_DEFAULT)), partial(counts_of, topic, GROUP_DEFAULT))
+        for topic in [topic for topic in topics if app_of(known[topic])][:TOP_ROWS]
+    }
+    counts = await asyncio.gather(*[feed.get() for feed in feeds.values()])
+    ready = {topic: one["ready"] for topic, one in zip(feeds, counts, strict=True) if one and not one["running"]}
+    return [findings.of_unstarted(topic, jobs) for topic, jobs in ready.items() if jobs]
 
 
 async def _report(visit: Visit) -> dict[str, Any] | None:

@@ -8,13 +8,14 @@ from functools import partial
 from corgi import TraceEvent
 from corgi.base.errors import CorgiError
 from corgi.base.filters import FILTER_LABEL, filters_in, parse_filter
-from corgi.gateway.console.formats import count, url
+from corgi.gateway.console.formats import count, iso, url
 from corgi.gateway.console.lag import CURRENT_S, GroupLag
 from corgi.gateway.console.letter_index import NOT_COUNTED
 from corgi.gateway.console.pages.topics import time_of
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
 
 FIRST_SAMPLE_S = 5.0
+_ENDS = {"earliest": "the oldest message", "latest": "the end"}
 
 
 async def groups(visit: Visit) -> Result:
@@ -56,8 +57,9 @@ async def reset(visit: Visit) -> Result:
         await visit.mq.groups.reset(name, topic, chosen)
         await visit.monitor.feed(("group", name), partial(visit.monitor.sample_group, name=name)).renew()
         return Redirect(back, f"Reset {name} in {topic}.")
-    to = visit.query["to"]
-    at = to if to in ("earliest", "latest") else time_of(visit.query["time"].strip(), "the time")
+    to, typed = visit.query["to"], visit.query["time"].strip()
+    at = to if to in _ENDS and not typed else time_of(typed, "the time")
+    position_text = _ENDS[at] if isinstance(at, str) else f"the first message from {iso(int(at.timestamp() * 1000))} on"
     offsets, described = await asyncio.gather(visit.mq.topics.offsets(topic, at), visit.mq.groups.describe(name))
     repeated = skipped = 0
     for unit in described.units:
@@ -66,6 +68,7 @@ async def reset(visit: Visit) -> Result:
             repeated += position - target + unit.ahead if target <= position else 0
             skipped += min(max(target - position, 0), unit.lag)
     effects = [
+        f"{name} continues in {topic} at {position_text}.",
         f"About {count(repeated, 'message')} of {topic} will be delivered to {name} again.",
         f"Up to {count(skipped, 'unhandled message')} will be skipped.",
         "Kafka consumers must be stopped first. Other consumers keep running, and other groups are not affected.",

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
-from corgi import DeadLetter, MessageTrace, TraceEvent
+from corgi import DeadLetter, Message, MessageTrace, TraceEvent
 from corgi.base import part_names
 from corgi.base.errors import CorgiError
 from corgi.base.offset_ranges import contains
@@ -46,6 +46,7 @@ async def message(visit: Visit) -> Result:
         "message", trace=trace, message=shown, story=story, letters=letters, original=shown.origin,
         value=None if shown.value is None else payload(shown.value, visit.query["as"], text), decoded=decoded,
         trace_id=parent[1] if len(parent) == 4 else "", outcome=await outcome_of(visit, trace),
+        has_next=not trace.timer and await _has_next(visit, trace.message),
     )  # fmt: skip
 
 
@@ -73,6 +74,17 @@ async def _trace(visit: Visit) -> MessageTrace:
     if not found:
         raise CorgiError("not-found", "this timer is no longer recorded", hint="search its topic for the message")
     return found[0]
+
+
+async def _has_next(visit: Visit, shown: Message[bytes]) -> bool:
+    """Ask only the message's own leader, so that the page does not depend on the other partitions."""
+    try:
+        await visit.mq.trace(shown.topic, at=(shown.partition, shown.offset + 1), include_deleted=True)
+    except CorgiError as error:
+        if error.code != "offset-out-of-range":
+            raise
+        return False
+    return True
 
 
 async def _with_retry_copies(visit: Visit, trace: MessageTrace) -> list[TraceEvent]:

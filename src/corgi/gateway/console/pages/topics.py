@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, cast
@@ -12,14 +12,16 @@ from typing import Any, cast
 from corgi import Message, TopicDescription, TopicSettings
 from corgi._internal import as_datetime, seconds_in
 from corgi.base import part_names
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, reworded
 from corgi.base.filters import filters_in
+from corgi.base.job_results import source_of
 from corgi.base.topic_kinds import KINDS, TopicKind
 from corgi.base.topic_settings import PUBLIC, ParsedSettings
 from corgi.gateway.console.decoding import Search
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url
 from corgi.gateway.console.monitor import TopicTotals
+from corgi.gateway.console.settings import parse_value, shown_value, value_in_force
 from corgi.gateway.console.visit import Download, Redirect, Result, View, Visit, confirm, page
 
 MESSAGES = 25  # per page
@@ -46,7 +48,7 @@ async def topics(visit: Visit) -> Result:
     await visit.load(monitor.topics, monitor.totals, monitor.groups, measured)
     sizes = measured.value or {}
     known, totals, part = monitor.topics.value or {}, monitor.totals.value or {}, visit.query["q"].strip().lower()
-    names = [name for name in known if part in name.lower()]
+    names, inner = listed_topics(visit, [topic for name, topic in known.items() if part in name.lower()])
     if visit.query["sort"] in ("stored", "rate"):
         column = TopicTotals._fields.index(visit.query["sort"])
         names.sort(key=lambda name: (name in totals and totals[name][column]) or 0, reverse=True)
@@ -56,7 +58,7 @@ async def topics(visit: Visit) -> Result:
     users = {name: consumers_of(visit, name) for name in shown.rows}
     return page(
         "topics", shown=shown, topics=known, totals=totals, users=users, holds_letters=part_names.holds_letters,
-        kinds=KINDS, sizes=sizes,
+        kinds=KINDS, sizes=sizes, inner=inner,
     )  # fmt: skip
 
 
@@ -110,7 +112,10 @@ async def settings(visit: Visit) -> Result:
     described, _ = await asyncio.gather(visit.mq.topics.describe(visit.query["name"]), visit.load(visit.monitor.groups))
     shown = visit.slice(described.partitions)
     filters = filters_in(described.config)
-    return page("topic_settings", **_summary(visit, described), shown=shown, settings=SETTINGS, filters=filters)
+    values = {name: shown_value(name, text) for name, text in described.config.items()}
+    return page(
+        "topic_settings", **_summary(visit, described), shown=shown, settings=SETTINGS, filters=filters, values=values
+    )
 
 
 async def alter(visit: Visit) -> Result:
@@ -121,16 +126,28 @@ async def alter(visit: Visit) -> Result:
         raise CorgiError("invalid-argument", f"{setting[:40]!r} is not a setting that can be changed")
     if visit.form is None:
         described = await visit.mq.topics.describe(name)
-        before = len(described.partitions) if setting == "partitions" else described.config.get(setting, "the default")
-        effects = [f"{setting} changes from {before} to {value or 'the default'}."]
+        before = len(described.partitions) if setting == "partitions" else value_in_force(setting, described.config)
+        try:
+            new = _new_value(visit, setting, value)
+        except CorgiError as error:
+            raise reworded(error, hint=f"go back and correct it; the value in force is {before}") from None
+        after = new if isinstance(new, int) else value_in_force(setting, {} if new is None else {setting: new})
+        effects = [f"{setting} changes from {before} to {after}."]
         if setting == "partitions":
             effects.append("Partitions cannot be removed again, and many keys will map to another partition.")
         elif setting.startswith(("retention", "cleanup", "queue_")):
             effects.append(f"Those of its {count(_stored(described), 'message')} that it no longer keeps are deleted.")
         return confirm(f"Change {name}?", effects, "Change setting", back)
-    change: dict[str, Any] = {setting: visit.query.number("value") if setting == "partitions" else value or None}
-    await visit.mq.topics.alter(name, **change)
-    return Redirect(back, f"Changed {setting}.")
+    change: dict[str, Any] = {setting: _new_value(visit, setting, value)}
+    changed = await visit.mq.topics.alter(name, **change)
+    after = len(changed.partitions) if setting == "partitions" else value_in_force(setting, changed.config)
+    return Redirect(back, f"Changed {setting}. It is now {after}.")
+
+
+def _new_value(visit: Visit, setting: str, typed: str) -> int | str | None:
+    if setting == "partitions":
+        return visit.query.number("value")
+    return parse_value(setting, typed) if typed else None
 
 
 async def delete(visit: Visit) -> Result:
@@ -147,6 +164,19 @@ async def delete(visit: Visit) -> Result:
     await visit.mq.topics.delete(name)
     await visit.monitor.topics.renew()
     return Redirect("/topics", f"Deleted {name}.")
+
+
+def listed_topics(visit: Visit, matching: Sequence[TopicDescription]) -> tuple[list[str], int]:
+    """Return the names to list, and the number of inner topics that are left out unless the page asks for them.
+
+    An inner topic has the results, batches or steps of another one. It is listed if that one is not.
+    """
+    names = [topic.name for topic in matching]
+    if visit.query["inner"]:
+        return names, 0
+    owners = set(names)
+    outer = [topic.name for topic in matching if source_of(topic.name, topic.config) not in owners]
+    return outer, len(names) - len(outer)
 
 
 def consumers_of(visit: Visit, name: str) -> list[str]:
