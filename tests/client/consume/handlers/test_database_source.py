@@ -13,6 +13,7 @@ from corgi import CorgiError
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.store import HandlerFailedError, LocalUnit, StoreTroubleError
+from queue_transaction_support import OpenTransaction
 
 
 class Memory:
@@ -69,6 +70,23 @@ async def test_backoff_does_not_block_the_same_partition_of_another_topic(mq: co
     sums = await asyncio.wait_for(run, 20)
     assert store.values == [b"first", b"last"]
     assert (sums.handled, sums.dead) == (2, 0)
+
+
+@pytest.mark.parametrize("lost_answers", [0, 1])
+async def test_stored_offset_is_past_a_transaction_marker(mq: corgi.Corgi, name: str, lost_answers: int) -> None:
+    """Otherwise the marker's expiry would look like the loss of an unread message."""
+    await mq.topics.create(name)
+    store, stop = Memory(), asyncio.Event()
+    store.lost_answers = lost_answers
+    run = asyncio.ensure_future(mq.run_in(store, name, group=name, start="earliest", stop=stop))
+    for value in (b"first", b"second"):
+        transaction = OpenTransaction(mq)
+        await transaction.publish(name, b"key", value=value)
+        await transaction.commit()
+        await asyncio.sleep(30)
+    stop.set()
+    await run
+    assert (store.values, list(store.next.values())) == ([b"first", b"second"], [4])
 
 
 async def test_stop_interrupts_a_backoff(mq: corgi.Corgi, name: str) -> None:

@@ -79,6 +79,7 @@ class _Backlog:
         self.queue: deque[Delivered[Any]] = deque()
         self.bytes = 0
         self.batch: list[Delivered[Any]] = []
+        self.batch_end = 0  # the offset to store with it, which is past the transaction markers that follow it
         self.busy = False
         self.timer: asyncio.TimerHandle | None = None
 
@@ -149,7 +150,7 @@ class DatabaseSource:
             for m in batch
         ]
         try:
-            await self._act(unit, copies, backlog.stored_offset, batch[-1].offset + 1)
+            await self._act(unit, copies, backlog.stored_offset, backlog.batch_end)
         except BaseException as failure:
             if ends_run(failure):
                 raise
@@ -189,6 +190,7 @@ class DatabaseSource:
             if has_crashed(queue[0]):
                 backlog.batch_size = 1
             backlog.batch = [queue.popleft() for _ in range(min(backlog.batch_size, len(queue)))]
+            backlog.batch_end = backlog.batch[-1].offset + 1 if queue else unit.progress.position
             backlog.bytes -= sum(map(_size, backlog.batch))
             if len(queue) <= self._batch_max and backlog.bytes <= QUEUED_BYTES_MAX:
                 unit.full = False
@@ -229,9 +231,10 @@ class DatabaseSource:
     ) -> None:
         """Move the database's offset past a message whose dead letter has been published."""
         unit: AssignedUnit = message.held
-        backlog, end = self._backlogs.get(unit), message.offset + 1
+        backlog = self._backlogs.get(unit)
         if backlog is None:
             return
+        end = backlog.batch_end if len(backlog.batch) == 1 else message.offset + 1
 
         async def skip() -> int:
             stored = await self._claim(unit)
@@ -334,7 +337,7 @@ class DatabaseSource:
         self._suspects.end_all(unit)
         for message in batch[:count]:
             unit.progress.open.pop(message.offset, None)
-            backlog.stored_offset = message.offset + 1
+            backlog.stored_offset = backlog.batch_end if message is batch[-1] else message.offset + 1
         backlog.queue.extendleft(reversed(batch[count:]))
         backlog.bytes += sum(map(_size, batch[count:]))
         unit.running -= 1
@@ -365,7 +368,7 @@ class DatabaseSource:
             await self._give_up(unit, fault)
             return
         delay_s = self._failures.policy.delay_s(1)
-        if next_offset == batch[-1].offset + 1:
+        if next_offset == backlog.batch_end:
             self._count_committed(batch)
             self._finish(backlog, len(batch), delay_s)
             return
