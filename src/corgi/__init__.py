@@ -42,6 +42,7 @@ _NAMES = {
     "corgi.client.app.app": ("App",),
     "corgi.client.app.context": ("BlockingContext", "Context"),
     "corgi.client.app.saga": ("BlockingSaga", "Saga"),
+    "corgi.client.app.listed_job": ("ListedJob",),
     "corgi.client.app.function": (
         "AsyncFunction",
         "BlockingFunction",

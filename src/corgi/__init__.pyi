@@ -34,6 +34,7 @@ from corgi.client.app.function import (
     FunctionJob,
     PlainFunction,
 )
+from corgi.client.app.listed_job import ListedJob
 from corgi.client.app.saga import BlockingSaga, Saga
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
@@ -120,6 +121,7 @@ __all__ = [
     "Lateness",
     "LeaderTransfer",
     "Leased",
+    "ListedJob",
     "Message",
     "MessageTrace",
     "MirroredGroup",

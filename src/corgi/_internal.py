@@ -4,6 +4,7 @@ from corgi.base.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.error_patterns import error_pattern
 from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name
+from corgi.client.admin.job_lookup import JobQueue, Matches, is_stored_id, job_in_any_state, matches_in, search_jobs
 from corgi.client.admin.job_search import was_sent
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
 from corgi.client.admin.mirrors import consumer_groups
@@ -65,6 +66,7 @@ from corgi.client.results.outbox_jobs import (
 from corgi.client.results.snapshots import (
     JobSnapshot,
     await_snapshot,
+    cancel_or_refuse,
     notable_children,
     send_or_refuse,
     snapshot_of,
@@ -96,11 +98,13 @@ __all__ = [
     "Guard",
     "Handover",
     "Headers",
+    "JobQueue",
     "JobSnapshot",
     "LazyClient",
     "LeaseTerms",
     "Lender",
     "LetterIds",
+    "Matches",
     "OutboxJobOptions",
     "OutboxValue",
     "Pause",
@@ -120,6 +124,7 @@ __all__ = [
     "between",
     "cached_settings",
     "call_asynchronous",
+    "cancel_or_refuse",
     "check_outbox_jobs",
     "check_outbox_requests",
     "check_url",
@@ -150,12 +155,15 @@ __all__ = [
     "is_function_of",
     "is_job_id",
     "is_replaced",
+    "is_stored_id",
     "job_by_id",
     "job_headers",
+    "job_in_any_state",
     "jobs_of_task",
     "keep_running",
     "limits",
     "located_id",
+    "matches_in",
     "may_connect_again",
     "milliseconds",
     "named",
@@ -179,6 +187,7 @@ __all__ = [
     "retries_of",
     "retrieve_exception",
     "same_timer",
+    "search_jobs",
     "seconds",
     "seconds_in",
     "send_or_refuse",

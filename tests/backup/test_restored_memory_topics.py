@@ -49,12 +49,14 @@ async def test_backup_has_the_schedules_and_pauses(tmp_path, nodes):
             await mq.schedules.put("often", "fast", b"tick", cron="* * * * * *")
             await mq.groups.create("workers", "fast")
             await mq.queues.pause("fast", group="workers")
+            controls = await mq.queues.configure("fast", group="workers", key="premium", key_rate="9/s")
         assert "schedules" not in await command("backup", backup, "--cluster", cluster.native)
         await command("backup", "verify", backup)
         await restore(cluster, backup, range(1, nodes + 1))
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
             assert [one.name for one in await mq.schedules.list("fast")] == ["often"]
-            assert (await mq.queues.controls("fast", group="workers")).paused
+            assert controls.paused
+            assert await mq.queues.controls("fast", group="workers") == controls
             await asyncio.sleep(1.5)
             assert await values() == []
             await command("backup", "resume", "--cluster", cluster.native)

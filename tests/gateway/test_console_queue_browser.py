@@ -133,7 +133,7 @@ async def test_viewer_sees_every_page_and_changes_nothing(monkeypatch: pytest.Mo
         await expect(page.locator("tbody tr")).to_have_count(1)
         await open_tab(page, "Succeeded")
         await page.get_by_role("link", name="billed").click()
-        await shows(page, "Submitted job", "billed =1+1")
+        await shows(page, "Job of shop.bill", "billed =1+1")
         await page.go_back()
 
         await open_tab(page, "Limits and schedules")

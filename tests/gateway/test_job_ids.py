@@ -49,7 +49,7 @@ USES = [
     ("DELETE /v1/timers/ID", "delayed", "", "cancelled"),
     (f"GET /v1/topics/{TOPIC}/traces?job=ID", "dead", "off the menu", "dead"),
     (f"RETRY {LETTERS}", "dead", '"resolved":1,', "ready"),
-    ("GET /job?id=ID", "dead", f'/topic?name={TOPIC}"', "dead"),
+    ("GET /job?id=ID", "dead", f"topic={TOPIC}&amp;", "dead"),
     ("GET /job/result?id=ID", "succeeded", "dinner", "succeeded"),
     ("GET /message?job=ID", "waiting", "table", WAITING),
     ("GET /message?job=ID", "dead", "off the menu", "dead"),

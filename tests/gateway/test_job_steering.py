@@ -71,7 +71,7 @@ async def test_jobs_are_listed_and_steered_over_http() -> None:
         assert (await site.http.post("/v1/jobs/run-now", params={"group": "g", "job": delayed["id"]})).is_success
         assert (await site.http.post("/v1/topics/mail/jobs/run-now?group=g")).json() == {"count": 1}
         await eventually(lambda: sorted(succeeded) == [b"flaky", b"next", b"reminder"])
-        assert (await site.http.get("/v1/topics/mail/jobs?group=g&state=dead")).status_code == 400
+        assert (await site.http.get("/v1/topics/mail/jobs?group=g&state=asleep")).status_code == 400
 
 
 async def test_tasks_are_found_by_id_and_name() -> None:
@@ -87,7 +87,7 @@ async def test_tasks_are_found_by_id_and_name() -> None:
             page = (await site.http.get(f"/queues/jobs?topic=tasks&group=g&{query}")).text
             assert job["id"] in page
             assert "id-1" not in page
-        assert (await site.http.get("/v1/topics/tasks/jobs?group=g")).status_code == 400
+        assert (await site.http.get("/v1/topics/tasks/jobs?group=g&task_id=x&state=dead")).status_code == 400
         assert (await site.http.post("/v1/jobs/run-now?group=g&topic=tasks&job=report")).is_success
         assert (await site.http.post("/v1/jobs/cancel?group=g&topic=tasks&job=id-1")).is_success
         stats = await site.mq.queues.stats("tasks", group="g")

@@ -412,6 +412,7 @@ cases(
         "corgi timer cancel $timer",
         "DELETE /v1/timers/$timer_quoted",
         "POST /scheduled/cancel?topic=log&timer=$timer_quoted",
+        "POST /scheduled/run-now?topic=log&timer=$timer_quoted",
     ),
     given=a_timer,
 )
@@ -454,7 +455,7 @@ cases("read|write log", {"schedules.get": lambda mq, _: mq.schedules.get("tick",
 cases(
     "read log, write log",
     {"schedules.fire": lambda mq, _: mq.schedules.fire("tick", "log")},
-    "corgi schedule fire tick log",
+    *("corgi schedule fire tick log", "POST /scheduled/run-now?topic=log&name=tick"),
     given=a_schedule,
 )
 
@@ -638,6 +639,7 @@ cases(
     "write calls",
     {},
     *("corgi job send $job approval --value 1", 'POST /v1/job/values?id=$job {"name":"approval","value":1}'),
+    "POST /job/send?job=$job&name=approval&value=1",
     given=a_submitted_job,
 )
 cases("write calls", {}, "corgi job cancel $job", "DELETE /v1/job?id=$job", given=a_submitted_job)
@@ -654,6 +656,15 @@ cases(
     {"jobs.finished": lambda mq, _: mq.jobs.finished("calls", **G)},
     given=a_job_with_result,
 )
+cases(
+    "read calls, read g",
+    {"jobs.list": lambda mq, _: mq.jobs.list("calls", key="nobody", **G)},
+    *("corgi job list calls --group g --key nobody", "GET /v1/topics/calls/jobs?group=g&key=nobody"),
+    "GET /search?q=nobody&topic=calls&group=g",
+    given=a_job_with_result,
+)
+cases("", {}, "GET /search?q=nobody")  # it skips the queues that the user may not read
+cases("read jobs, read g", {}, "POST /job/retry?group=g&job=jobs/0@$offset", given=a_letter)
 cases("write calls", {"request": lambda mq, _: unanswered(mq)})
 cases("write calls", {"job": lambda mq, v: mq.job(v["job"]).cancel()}, given=a_submitted_job)
 cases("write calls", {"named": lambda mq, _: submit_and_find(mq, secrets.token_hex(4))})

@@ -967,12 +967,14 @@ async def _export() -> None: ...
 async def _write_declaration(mq, name):
     await _deploy(mq, name, concurrency=8, rate="10/s", schedule="0 3 29 2 *")
     await mq.queues.configure(f"{name}.export", group="workers", rate="1/s")
+    await mq.queues.configure(f"{name}.export", group="workers", key="premium", key_concurrency=4)
 
 
 async def _check_declaration(mq, name):
     await _deploy(mq, name, concurrency=1)
     controls = await mq.queues.controls(f"{name}.export", group="workers")
     assert (controls.concurrency, controls.rate, await mq.schedules.list(f"{name}.export")) == (1, "1/s", [])
+    assert controls.key_limits == (corgi.KeyLimits(b"premium", 4, None),)
 
 
 def _remind(mq, topic, key):

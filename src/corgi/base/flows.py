@@ -15,8 +15,10 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.decoding import decode_or_none
-from corgi.base.job_results import RESULT_BYTES_MAX, SUPPLEMENT_BYTES_MAX, TOKEN_CHARACTERS
+from corgi.base.job_results import FIRST_OFFSET, RESULT_BYTES_MAX, SUPPLEMENT_BYTES_MAX, TOKEN_CHARACTERS, offset_in
 from corgi.base.limits import MIB, PARTITIONS_MAX, TOPIC_NAME_MAX
+from corgi.base.origin_headers import SCHEDULED_AT
+from corgi.base.records import Header
 
 STEPS_MAX = 10_000  # of one flow; each child counts as one
 ENTRIES_MAX = 10 * STEPS_MAX  # also those that failed and repeated attempts have written
@@ -129,6 +131,15 @@ _OFFSETS = msgspec.msgpack.Decoder(list[int])
 def derived_token(*parts: object) -> bytes:
     """Return a token that the same parts always give, and that does not reveal them."""
     return blake2b(msgspec.msgpack.encode(parts), digest_size=TOKEN_CHARACTERS // 2).hexdigest().encode()
+
+
+def token_of_published(
+    topic: str, partition: int, offset: int, key: bytes | None, value: bytes | None, headers: Iterable[Header]
+) -> bytes:
+    """Return the token of the journal of a job that has none. The copy of its dead letter gets the same."""
+    fields = dict(headers)
+    first = offset_in(fields.get(FIRST_OFFSET), offset)
+    return derived_token(topic, partition, first, key, value, fields.get(SCHEDULED_AT))
 
 
 def token_of_life(token: bytes, life: int) -> bytes:

@@ -43,7 +43,7 @@ RECENT_COPIES = 200  # these stay recorded after their messages are deleted
 State = Literal[
     "delayed", "ready", "running", "retrying", "waiting", "undoing",
     "succeeded", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted",
-    "result_expired", "unknown",
+    "result_expired", "not_found", "unknown",
 ]  # fmt: skip
 UNFINISHED = frozenset(("unknown", "delayed", "ready", "running", "retrying", "waiting", "undoing"))
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_results import UNFINISHED
 from corgi.cli import job_results
 from corgi.cli.connection import ClusterOption, call, run
 from corgi.cli.exit_codes import Exit
@@ -41,6 +42,10 @@ corgi job cancel celery.celery --all --task-name shop.mail --group workers
 corgi job run-now mail --all --group senders""",
     help_format="plaintext",
 )
+ListedState = Literal[
+    "ready", "running", "retrying", "waiting", "delayed",
+    "succeeded", "failed", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "any",
+]  # fmt: skip
 SHOWN_CHARACTERS = 40  # of a key or a value in a table
 
 for _command in (job_results.submit, job_results.status, job_results.result, job_results.send):
@@ -53,7 +58,8 @@ def list_(
     /,
     *,
     group: ConsumerGroupOption,
-    state: Literal["ready", "running", "retrying", "waiting", "delayed"] = "running",
+    state: ListedState | None = None,
+    key: str | None = None,
     task_id: str | None = None,
     task_name: str | None = None,
     limit: int = 20,
@@ -62,20 +68,22 @@ def list_(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """List the jobs in one state.
+    """List a topic's jobs by state and key.
 
     Example: corgi job list mail --group senders --state retrying
 
     JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
     "running_ms", "cancelled", "error", "traceback",
-    "task_id", "task_name", "message", "paused"}]}
+    "job_id", "ended_ms", "task_id", "task_name", "message", "paused"}]}
 
     Parameters
     ----------
     state
-        Which jobs to list.
+        Which jobs to list. By default running, or with --key any. A finished job is listed while it is stored.
+    key
+        Only the jobs with this key, the latest first.
     task_id
-        Only the jobs of the Celery, Django, Dramatiq or Taskiq task with this ID, in any state.
+        Only the jobs of the Celery, Django, Dramatiq or Taskiq task with this ID, in any unfinished state.
     task_name
         Only the jobs whose task has this name.
     limit
@@ -85,11 +93,19 @@ def list_(
     tracebacks
         Print the traceback of each job's last failure below the table.
     """
-    listed_state = state if task_id is None else None
+    state = state or ("running" if key is None else "any")
+    listed_state = None if state == "any" or task_id is not None else state
 
     async def query(mq: Corgi) -> Page[Job]:
         return await mq.jobs.list(
-            topic, group=group, state=listed_state, after=after, limit=limit, task_id=task_id, task_name=task_name
+            topic,
+            group=group,
+            state=listed_state,
+            key=key,
+            after=after,
+            limit=limit,
+            task_id=task_id,
+            task_name=task_name,
         )
 
     page, is_paused = call_with_pauses(cluster, topic, group, query)
@@ -99,15 +115,23 @@ def list_(
         return Exit.OK
     if page.items:
         timing = "running for" if all(job.state == "running" for job in page.items) else "due"
+        timing = timing if page.items[0].state in UNFINISHED else "ended"
         rows = [_row(job, paused=is_paused(job.message.key)) for job in page.items]
-        print_table(("job", "key", ">failures", timing, "worker", "value"), rows)
+        if state == "any":
+            rows_with_states = [(row[0], job.state, *row[1:]) for row, job in zip(rows, page.items, strict=True)]
+            print_table(("job", "state", "key", ">failures", "time", "worker", "value"), rows_with_states)
+        else:
+            print_table(("job", "key", ">failures", timing, "worker", "value"), rows)
         _print_failures(page.items, tracebacks=tracebacks)
     if page.next is not None:
         say(f"there may be more; continue with --after {page.next}")
     elif not page.items and (task_id or task_name):
         say(f"{topic} has no {listed_state or 'unfinished'} task {one_line(task_id or task_name or '')}")
     elif not page.items:
-        say(f"no {'further ' if after else ''}jobs of {topic} are {state}")
+        which = f"{'further ' if after else ''}jobs of {topic}" + (
+            "" if key is None else f" with the key {one_line(key)}"
+        )
+        say(f"no {which} are {'stored' if state == 'any' else state}")
     return Exit.OK
 
 
@@ -219,8 +243,9 @@ def run_now(
 
 
 def _cancel_submitted(job: str, cluster: str | None, output: str) -> int:
-    if not call(cluster, lambda mq: mq.job(job).cancel()):
-        raise CorgiError("job-over", "the job has already ended", hint=f"see how with: corgi job status {job}")
+    from corgi.client.results.snapshots import cancel_or_refuse
+
+    call(cluster, lambda mq: cancel_or_refuse(mq.job(job)))
     report_done(output, {"id": job}, f"cancelled {job}")
     return Exit.OK
 
@@ -246,6 +271,8 @@ def _document(job: Job) -> dict[str, Any]:
         "cancelled",
         "error",
         "traceback",
+        "job_id",
+        "ended_ms",
         "task_id",
         "task_name",
         "held_by",
@@ -257,14 +284,18 @@ def _row(job: Job, *, paused: bool) -> tuple[str, str, int, str, str, str]:
     if job.state == "running":
         timing = "unknown" if job.running_ms is None else f"{job.running_ms / 1000:.1f} s"
         timing += ", cancelled" if job.cancelled else ""
+    elif job.state not in UNFINISHED:
+        timing = _local_time(job.ended_ms) if job.ended_ms else "unknown"
     else:
-        timing = (
-            datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
-        )
+        timing = _local_time(job.due_ms) if job.due_ms else "now"
         timing = f"after the transaction {one_line(job.held_by)}" if job.held_by else timing
         if paused:
             timing = "paused" if timing == "now" else f"{timing}, paused"
     return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _content(job)
+
+
+def _local_time(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(" ", "seconds")
 
 
 def _content(job: Job) -> str:

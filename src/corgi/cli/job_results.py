@@ -230,12 +230,14 @@ async def _follow(job: SubmittedJob[bytes], wait_s: float) -> JobSnapshot:
     from corgi.client.results.snapshots import await_snapshot, snapshot_of
 
     if wait_s:
+        was_seen = False
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 async for current in job.follow(None):
+                    was_seen |= not current.ended
                     if not current.ended and current.progress is not None:
                         say(f"{current.state}: {one_line(_json(current.progress))}")
-            return await snapshot_of(job, current)
+            return await snapshot_of(job, current, was_seen=was_seen)
     return await await_snapshot(job)
 
 

@@ -82,6 +82,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
         offset: The offset of an ended job, or -1 if that is not known.
         supplement: The supplement of the result.
         exact: The state of a "retrying" job as in ``ListJobs``, which differs if the job is postponed.
+            Or "not_found", if the topic has never had a job with this ID.
     """
 
     index: int

@@ -220,7 +220,7 @@ async def test_cancelling_a_flow_cancels_its_descendants(virtual_cluster):
     assert [one.state for one in (*step.children, *leaves.children)] == ["cancelled"] * 11
 
 
-async def test_sleep_counts_from_the_first_attempt_and_ignores_run_now(virtual_cluster):
+async def test_sleep_counts_from_the_first_attempt_and_refuses_run_now(virtual_cluster):
     app = app_of(virtual_cluster)
 
     @app.job(attempts=1)
@@ -234,7 +234,10 @@ async def test_sleep_counts_from_the_first_attempt_and_ignores_run_now(virtual_c
         [step] = (await until_state(job, "waiting")).steps
         assert (step.due - step.started).total_seconds() == 60
         await asyncio.sleep(30)
-        await (await app.client()).jobs.run_now(job.id, group="workers")
+        jobs = (await app.client()).jobs
+        with pytest.raises(corgi.CorgiError, match="job-waiting"):
+            await jobs.run_now(job.id, group="workers")
+        assert await jobs.run_all_now(remind.topic, group="workers") == 0
         assert 60 <= await job.result("2m") - began < 62
 
 

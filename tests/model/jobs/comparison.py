@@ -6,7 +6,6 @@ This module imports nothing from Corgi.
 
 from math import inf
 
-from corgi.base.queue_controls import KEY_LIMITS
 from model.jobs.records import ALL, CALLBACK_KINDS, COROUTINE_KINDS, MAIN, POLLER, Seen, rate_text
 from model.states import Mismatch, Stall, expect
 
@@ -132,7 +131,8 @@ def _compare_group_details(state, name, seen):
     expect("concurrency", controls.concurrency, group.concurrency, name)
     expect("key_rate", controls.key_rate, rate_text(group.key_rate), name)
     expect("rate", controls.rate, rate_text(group.rate), name)
-    own_limits = {(own.key.decode(), one): getattr(own, one) for own in controls.key_limits for one in KEY_LIMITS}
+    limits = "key_concurrency", "key_rate"
+    own_limits = {(own.key.decode(), one): getattr(own, one) for own in controls.key_limits for one in limits}
     expected = {at: rate_text(value) if at[1] == "key_rate" else value for at, value in group.own_limits.items()}
     expect("limits of keys", {at: value for at, value in own_limits.items() if value}, expected, name)
     expect("filter", seen.filter, {"task": [group.filter]} if group.filter else None, name)

@@ -464,7 +464,7 @@ class Services:
             BulkCancellations(node, self.led_partitions, endings, self.end_notices, node.values.read),
             BatchCancellations(node, self.led_partitions, endings, copies, node.values.read),
             NoticeChecks(node, lambda: node.disk_space.restricted),
-            Backoffs(node, self.led_partitions),
+            Backoffs(node, self.led_partitions, self.flows),
             OvertakenGroups(node, self.router, self.led_partitions, endings),
             Filtering(node, self.led_partitions, self.sleeps),
             self.limits,

@@ -66,7 +66,12 @@ class _TimerSearch:
                         found = yield from self._traces_of(offset, record)
                         size += len(record.value) if found else 0
                         traces += found
-                    if len(traces) >= request.limit or (traces and request.timer is not None):
+                    if traces and request.timer is not None:
+                        return FindMessagesReply(OK, timers=tuple(traces[: request.limit]))
+                    is_single = record.value is not None and message_count(record.value) == 1
+                    if is_single and (len(traces) >= request.limit or size >= REPLY_BYTES_MAX):
+                        return FindMessagesReply(OK, timers=tuple(traces), resume=offset)
+                    if len(traces) >= request.limit:  # no position lies inside a record
                         return FindMessagesReply(OK, timers=tuple(traces[: request.limit]))
         return FindMessagesReply(OK, timers=tuple(traces), resume=scan.resume)
 

@@ -17,22 +17,26 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_headers import RETRY_OF, TASK_NAME
-from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finished_page
+from corgi.base.job_results import token_of
+from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finished_among, finished_page
+from corgi.client.admin.job_candidates import Candidates, Traced
 from corgi.client.admin.job_failures import last_failures
 from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_header, task_header
 from corgi.client.admin.missing_results import ending_tasks
 from corgi.client.admin.unknown_groups import check_group, check_own_timer
-from corgi.client.arguments import between, group_name, topic_name
+from corgi.client.arguments import as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.pages import Load, Page, PageBudget, cursor_of, numbers_in, size_of
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
 from corgi.client.results.ids import is_submitted, parse_id
-from corgi.client.results.job import current_query, known_address
-from corgi.client.results.snapshots import submitted_id
-from corgi.client.trace.finder import bounded
-from corgi.client.trace.traces import Traces
+from corgi.client.results.job import SubmittedJob, current_query, known_address
+from corgi.client.results.snapshots import check_found, submitted_id
+from corgi.client.results.watch import JobWatch
+from corgi.client.trace.finder import Hit, bounded, requests_for
+from corgi.client.trace.model import TraceEvent
+from corgi.client.trace.traces import Traces, traced_message
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell
@@ -42,10 +46,12 @@ from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_bounds import FOUND_MAX
 from corgi.wire.trace_bounds import TRACED_MAX
+from corgi.wire.trace_messages import EventInfo
 from corgi.wire.transaction_messages import ListTransactions, ListTransactionsReply
 
 T = TypeVar("T")
 JobState = Literal["ready", "running", "retrying", "waiting", "delayed"]
+AnyState = JobState | FinishedState
 WaitingState = Literal["retrying", "waiting", "delayed"]
 
 CONTINUATIONS_MAX = 10  # of one page, within partitions; each examines a bounded number of jobs
@@ -64,6 +70,7 @@ class Job(msgspec.Struct, frozen=True):
     Attributes:
         id: For `cancel` and `run_now`: `topic/partition@offset`, or the ID of a delayed job's timer.
         state: "ready", "running", "retrying", "waiting" or "delayed". It is waiting while it is postponed.
+            A finished job has the state of a `FinishedJob`.
         message: The message. That of a delayed job has the offset -1.
         attempts: The number of failed attempts.
         due_ms: When its delay, wait, backoff or timed lease ends, in milliseconds since 1970, or 0.
@@ -74,10 +81,11 @@ class Job(msgspec.Struct, frozen=True):
         traceback: The traceback of that attempt, or "".
         held_by: The name of the open transaction that it waits for, or "". If the caller may not see that name, it is
             "producer" and the producer's ID.
+        ended_ms: When it has ended, in milliseconds since 1970, or 0.
     """
 
     id: str
-    state: JobState
+    state: AnyState
     message: Message[bytes]
     attempts: int = 0
     due_ms: int = 0
@@ -87,6 +95,7 @@ class Job(msgspec.Struct, frozen=True):
     error: str = ""
     traceback: str = ""
     held_by: str = ""
+    ended_ms: int = 0
 
     @property
     def job_id(self) -> str:
@@ -130,37 +139,45 @@ class Jobs:
         topic: str,
         *,
         group: str,
-        state: JobState | None,
+        state: AnyState | None = None,
+        key: str | bytes | None = None,
         after: str | None = None,
         limit: int = 100,
         task_id: str | None = None,
         task_name: str | None = None,
     ) -> Page[Job]:
-        """Return a page of the jobs in one state, by partition and offset. Delayed jobs are sorted by due time.
+        """Return a page of a topic's jobs, by state and key. Finished jobs are listed while their messages are stored.
 
+        Without a key, the jobs in one unfinished state are sorted by partition and offset, or delayed ones by due time.
+        Any other listing has the delayed jobs first, and then the latest published first.
         A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
 
         Args:
             topic: The topic.
             group: The consumer group.
             state: "ready", "running", "retrying", "waiting" or "delayed". A prefetched job is not running yet.
-                With `task_id`, None means any state.
+                It can also be the state of a `FinishedJob`. By default, any state.
+            key: Only the jobs with this key. The nodes have an index of keys.
             after: The `next` of the previous page.
             limit: The maximum number of jobs, up to 1,000.
-            task_id: Only the jobs of the task with this ID. The nodes search the topic, and the result is one page.
+            task_id: Only the unfinished jobs of the task with this ID. The nodes search the topic, and the result is
+                one page.
             task_name: Only those jobs of the page whose task has this name.
         """
         between(limit, "limit", 1, FOUND_MAX)
-        if state is not None or task_id is None:
-            _check_state(state, get_args(JobState))
+        if state is not None:
+            _check_state(state, get_args(JobState) + (get_args(FinishedState) if task_id is None else ()))
+        wanted = as_bytes(key, "key")
         if task_name is not None:
             check_task(task_name, "task_name")
-        if task_id is None:
+        if task_id is not None:
+            check_task(task_id, "task_id")
+            jobs = [job for job in await self._of_task(topic, group, task_id) if wanted in (None, job.message.key)]
+            page = Page([job for job in jobs if state in (None, job.state)][:limit], None)
+        elif wanted is None and state in get_args(JobState):
             page = await self._page(topic, group, cast("JobState", state), after, limit)
         else:
-            check_task(task_id, "task_id")
-            jobs = await self._of_task(topic, group, task_id)
-            page = Page([job for job in jobs if state in (None, job.state)][:limit], None)
+            page = await self._matching(topic, group, state, key=wanted, after=after, limit=limit)
         if task_name is None:
             return page
         return Page([job for job in page.items if job.task_name == task_name], page.next)
@@ -211,6 +228,68 @@ class Jobs:
         if count < len(found):
             partition, first = found[count][0], found[count][1].offset
         return Page(jobs, cursor_of(partition, first) if partition < route.partitions else None)
+
+    async def _matching(
+        self,
+        topic: str,
+        group: str,
+        state: AnyState | None,
+        *,
+        key: bytes | None = None,
+        task_id: str | None = None,
+        after: str | None = None,
+        limit: int,
+    ) -> Page[Job]:
+        """Search the timers and the messages, whatever has become of them."""
+        route, group = await self._route(topic), group_name(group)
+        header = None if task_id is None else (TASK_ID, task_id.encode(errors="backslashreplace"))
+        requests = requests_for(self._shell, route, key, header, None, None)
+        requests = requests if key is None else [requests[route.keyed[key]]]
+        await self._list(
+            route, s.ListJobs(route.topic, requests[0].partition, group, "ready", limit=1)
+        )  # for the rights
+        timers = requests if state in (None, "delayed", "cancelled") else []
+        if key is None and state is not None:
+            requests = [replace(one, finished_by=group, ending=state) for one in requests]
+
+        async def describe(traced: builtins.list[Traced], load: Load) -> builtins.list[Job]:
+            jobs = await self._described(route, group, state, traced, load)
+            return [job for job in jobs if task_id in (None, job.task_id)]  # the nodes also match a part
+
+        search = Candidates(self._shell, route, timers, [] if state == "delayed" else requests, after, describe)
+        page = await search.page(limit)
+        return replace(page, items=_without_fired(page.items))
+
+    async def _described(
+        self, route: TopicRoute, group: str, state: AnyState | None, traced: Sequence[Traced], load: Load
+    ) -> builtins.list[Job]:
+        """Return the jobs that these timers or messages are now, if they have the state.
+
+        A job can finish between its trace and its lookup, so those that are in neither are traced again.
+        """
+        jobs: dict[str, Job | None] = {}
+        for partition, info in traced:
+            id_ = (
+                timer_id(route.name, partition, info.timer) if info.timer else _stored_id(route, partition, info.offset)
+            )
+            message = traced_message(route.name, partition, info)
+            jobs[id_] = delayed_job(id_, message, info.events) if info.timer else None
+        stored = {_stored_id(route, number, info.offset): (number, info) for number, info in traced if not info.timer}
+        jobs |= await self._finished(route, group, [*stored.values()], load)
+        if state not in get_args(FinishedState):
+            ids = [id_ for id_ in stored if jobs[id_] is None]
+            jobs |= zip(ids, await bounded(job_by_id(self, id_, group) for id_ in ids), strict=True)
+            missing = [Hit(0, stored[id_][0], stored[id_][1].offset) for id_ in ids if jobs[id_] is None]
+            jobs |= await self._finished(route, group, await Traces(self._shell).infos_of(route, missing), load)
+        wanted = [job for job in jobs.values() if job is not None and state in (None, job.state)]
+        return await self._with_failures(route, group, wanted)
+
+    async def _finished(self, route: TopicRoute, group: str, traced: Sequence[Traced], load: Load) -> dict[str, Job]:
+        jobs = {}
+        for one in await finished_among(self._shell, route, group, traced, load):
+            id_ = _stored_id(route, one.message.partition, one.message.offset)
+            jobs[id_] = Job(id_, one.state, one.message, error=one.error, ended_ms=one.ended_ms)
+        return jobs
 
     async def _list(self, route: TopicRoute, request: s.ListJobs) -> s.ListJobsReply:
         """List the jobs of one partition, and wait if its new leader awaits the workers of the previous one.
@@ -321,7 +400,8 @@ class Jobs:
             topic: As for `cancel`.
 
         Raises:
-            CorgiError: As for `cancel`, or "outcome-unknown" as for `timers.fire`.
+            CorgiError: As for `cancel`, or "outcome-unknown" as for `timers.fire`. "job-waiting" for a flow that waits
+                for a sleep, a step's backoff or a value. One that waits for children only checks on them.
         """
         if topic is not None:
             await _unless_over(partial(self._steer_task, topic, group, id, partial(self.run_now, group=group)))
@@ -345,7 +425,7 @@ class Jobs:
 
     @write_call
     async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
-        """Like `run_now`, for all jobs of a topic that are retrying, waiting or delayed.
+        """Like `run_now`, for all jobs of a topic that are retrying, waiting or delayed, except waiting flows.
 
         Args:
             topic: The topic.
@@ -487,6 +567,8 @@ class Jobs:
             address = await known_address(self._shell, parse_id(id_))
             query = await current_query(self._shell, address)  # a delayed job keeps its ID when its timer fires
             if query is None:
+                handle = SubmittedJob(JobWatch(self._shell), address, bytes)
+                await check_found(handle, await handle.status())
                 raise CorgiError("job-over", f"the job {id_} has ended")
             topic, partition, _ = address
             place = query.timer if query.offset < 0 else Offset(query.offset)
@@ -506,6 +588,13 @@ class Jobs:
 
     def _by(self) -> str:
         return self._shell.process_name[:NAME_CHARS_MAX]
+
+
+def delayed_job(id_: str, message: Message[bytes], events: Sequence[TraceEvent | EventInfo]) -> Job | None:
+    """Return the job in a timer with these events, or None if that has fired."""
+    if events[-1].kind == "cancelled":
+        return Job(id_, "cancelled", message, due_ms=events[0].again, ended_ms=events[-1].timestamp)
+    return Job(id_, "delayed", message, due_ms=events[0].again) if events[-1].kind == "scheduled" else None
 
 
 def job_state_of(listed: JobState, info: s.JobInfo) -> JobState:
@@ -591,6 +680,16 @@ async def _unless_over(steer: Callable[[], Awaitable[T]]) -> T:
             raise
     await asyncio.sleep(REPORTED_S)
     return await steer()
+
+
+def _stored_id(route: TopicRoute, partition: int, offset: int) -> str:
+    return f"{route.name}/{partition}@{offset}"
+
+
+def _without_fired(jobs: Sequence[Job]) -> list[Job]:
+    """Leave out the timers of submitted jobs that were then also found as messages."""
+    stored = {token_of(job.message.headers) for job in jobs if job.message.offset >= 0} - {None}
+    return [job for job in jobs if job.message.offset >= 0 or token_of(job.message.headers) not in stored]
 
 
 def _retried_position(job: Job) -> tuple[int, int] | None:

@@ -12,9 +12,11 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Un
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
+from corgi.client.admin.jobs import AnyState
 from corgi.client.app.context import Context
-from corgi.client.app.declarations import FunctionQueue, missing_topic, resolve
+from corgi.client.app.declarations import GROUP, FunctionQueue, missing_topic, resolve
 from corgi.client.app.link import Link
+from corgi.client.app.listed_job import ListedJob
 from corgi.client.app.operations import Callee
 from corgi.client.app.outbox import Outbox, checked_outbox
 from corgi.client.app.signature import Signature
@@ -27,6 +29,7 @@ from corgi.client.corgi import Corgi
 from corgi.client.flows.replay.children import Call
 from corgi.client.flows.replay.following import following, running_job
 from corgi.client.messages import Message
+from corgi.client.pages import Page
 from corgi.client.publish.publishing import Key, check_items, pair_of
 from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import JobAddress, named, parse_id
@@ -172,6 +175,27 @@ class Function(Callee[*A, R]):
         """Like `job`, by a name."""
         return FunctionJob(self._app, named(self.topic, name), self._signature.result.decode)
 
+    async def jobs(
+        self,
+        *,
+        key: str | bytes | None = None,
+        state: AnyState | None = None,
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Page[ListedJob]:
+        """Return a page of this function's jobs, by key and state. The arguments are those of `Jobs.list`.
+
+        A finished job is listed until its message is deleted, by default once that is an hour old.
+        """
+        mq = await self._app._link().client()
+        try:
+            page = await mq.jobs.list(self.topic, group=GROUP, key=key, state=state, after=after, limit=limit)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            return Page([], None)
+        return Page([ListedJob(job, self._signature.argument_in) for job in page.items], page.next)
+
     def message(self, *argument: *A, key: Key = None) -> Message[bytes]:
         """Return a message that calls this function once it is published, such as the callback of a batch."""
         return replace(self._job_of(argument, key), topic=self.topic)
@@ -304,6 +328,18 @@ class BlockingFunction(Generic[*A, R]):
     def named(self, name: str) -> BlockingFunctionJob[R]:
         """Like `Function.named`."""
         return BlockingFunctionJob(self._function.named(name))
+
+    def jobs(
+        self,
+        *,
+        key: str | bytes | None = None,
+        state: AnyState | None = None,
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Page[ListedJob]:
+        """Like `Function.jobs`."""
+        thread = self._function._app._link().thread()
+        return thread.call(lambda: self._function.jobs(key=key, state=state, after=after, limit=limit))
 
 
 class _Deadline:

@@ -78,10 +78,14 @@ class Signature:
         arguments = () if self.argument is None else (self._argument_of(self.argument, job),)
         return (*arguments, context) if self.context_name else arguments
 
+    def argument_in(self, job: Message[bytes]) -> object:
+        """Return a stored job's argument, or None if the function has none. Raises "codec"."""
+        return None if self.argument is None else self._argument_of(self.argument, job)
+
     def loss(self, job: Message[bytes]) -> str:
         """Describe what the function would not receive of a stored job's argument, or return ""."""
         try:
-            argument = None if self.argument is None else self._argument_of(self.argument, job)
+            argument = self.argument_in(job)
             value = value_of(job.value, job.headers)
             return self.type.loss(value, job.header(ARGUMENT_TYPE) or b"", argument) if value else ""
         except CorgiError as error:

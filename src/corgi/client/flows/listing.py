@@ -42,7 +42,8 @@ class JobStep(msgspec.Struct, frozen=True):
         name: Its name.
         kind: "step", "call", "sleep", "wait" or "patch".
         state: "waiting", "succeeded", "failed", "timed_out" or "cancelled", or "abandoned" if the job has ended during
-            a wait. A value that the job has not read is "sent", or "set_aside" if it does not fit its type.
+            a wait. A call is "cancelled" if its only children without a result were cancelled.
+            A value that the job has not read is "sent", or "set_aside" if it does not fit its type.
             A patch has the path that the job takes, "old" or "new".
         started: When it began, or None if that is not recorded.
         ended: When it ended, or None.
@@ -137,9 +138,10 @@ class _Listing:
         error = "" if failure is None else failure.text
         if len(ends) < len(children):
             return JobStep(call.name, "call", "waiting", _time(call), error=error, children=tuple(children))
-        state: StepState = "succeeded" if all(child.state == "succeeded" for child in children) else "failed"
+        endings = {child.state for child in children} - {"succeeded"}
+        state: StepState = "failed" if endings - {"cancelled"} else "cancelled" if endings else "succeeded"
         ended = max(ends, default=_time(call))
-        error = error if state == "failed" else ""
+        error = error if endings else ""
         return JobStep(call.name, "call", state, _time(call), ended, error=error, children=tuple(children))
 
 

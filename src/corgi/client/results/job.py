@@ -38,6 +38,7 @@ _ENDINGS = {
     "filtered": "was filtered out",
     "no_result": "was acknowledged without a result, by a consumer that stores none",
     "deleted": "was deleted with its topic",
+    "not_found": "was not found",
     "result_expired": "has ended, but its outcome is no longer stored",
 }
 
@@ -47,8 +48,8 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         state: "delayed", "ready", "running", "retrying" or "waiting" until the job ends. Then "succeeded", "dead",
-            "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A name,
-            or a job from an outbox, is "unknown" while the cluster has no record of it.
+            "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A wrong
+            ID is "not_found". A name, or a job from an outbox, is "unknown" while the cluster has no record of it.
         error: The error of a dead job, or a further explanation of another ending, or "".
         progress: The value of its handler's last call of `message.progress`, or None.
         steps: The steps of a function's job, with its children. While it waits for one, its state is "waiting".
@@ -120,7 +121,7 @@ class SubmittedJob(Generic[R]):
         """
         report = (await self._wait(None, _deadline(self._watch.shell, timeout))).job
         if report.state != "succeeded":
-            raise JobFailed(self.id, cast("State", report.state), report.error)
+            raise JobFailed(self.id, cast("State", report.exact or report.state), report.error)
         return cast("R", None) if report.value is None else self._decode(supplemented(report.value, report.supplement))
 
     async def status(self) -> JobStatus:

@@ -13,7 +13,9 @@ from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.ids import job_id_of
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
-from corgi.client.transport.requests import route_of
+from corgi.client.transport.requests import info_of, route_of
+
+CHECK_ID = "check the ID, or find the job by its key: corgi job list TOPIC --group workers --key KEY"
 
 
 class JobSnapshot(NamedTuple):
@@ -25,8 +27,10 @@ class JobSnapshot(NamedTuple):
     batch: BatchResult | None = None
 
 
-async def snapshot_of(job: SubmittedJob[bytes], status: JobStatus) -> JobSnapshot:
-    """Add the result, if the status says that there is one."""
+async def snapshot_of(job: SubmittedJob[bytes], status: JobStatus, *, was_seen: bool = False) -> JobSnapshot:
+    """Add the result, if the status says that there is one. Unless the job ``was_seen``, check its ID."""
+    if not was_seen:
+        await check_found(job, status)
     if status.state != "succeeded":
         return JobSnapshot(job.id, status)
     try:
@@ -41,6 +45,7 @@ async def snapshot_of(job: SubmittedJob[bytes], status: JobStatus) -> JobSnapsho
 async def await_snapshot(job: SubmittedJob[bytes], wait_s: float = 0.0) -> JobSnapshot:
     """Return the job when it has ended, or as it is after the wait."""
     status = await job.status()
+    await check_found(job, status)
     if wait_s and not status.ended:
         try:
             with suppress(JobFailed):
@@ -49,7 +54,7 @@ async def await_snapshot(job: SubmittedJob[bytes], wait_s: float = 0.0) -> JobSn
             if error.code != "timeout":
                 raise
         status = await job.status()
-    return await snapshot_of(job, status)
+    return await snapshot_of(job, status, was_seen=True)
 
 
 def notable_children(step: JobStep, limit: int) -> list[tuple[int, JobChild]]:
@@ -63,10 +68,18 @@ async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object, ded
     """Like ``job.send``, but raise "job-over" or "invalid-step" if the job does not get the value."""
     if await job.send(name, value, dedup_id=dedup_id):
         return
-    if (await job.status()).ended:
+    await check_found(job, status := await job.status())
+    if status.ended:
         raise CorgiError("job-over", "the job has already ended", hint="its status shows how")
     text = f"the job was already sent another value for {name!r}, or that wait has ended"
     raise CorgiError("invalid-step", text, hint="only the first value for each name counts; its status shows the wait")
+
+
+async def cancel_or_refuse(job: SubmittedJob[bytes]) -> None:
+    """Like ``job.cancel``, but raise "job-over" or "unknown-job" if nothing was cancelled."""
+    if not await job.cancel():
+        await check_found(job, await job.status())
+        raise CorgiError("job-over", "the job has already ended", hint=f"see how with: corgi job status {job.id}")
 
 
 def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> str:
@@ -77,6 +90,22 @@ def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> s
     if timer:
         return f"{timer}~{token.decode()}~{due_ms}"
     return job_id_of(message) or ""
+
+
+async def check_found(job: SubmittedJob[bytes], status: JobStatus) -> None:
+    """Raise "unknown-job" for a wrong ID. The cluster does not know whether a missing topic has ever existed."""
+    if status.state == "not_found":
+        raise CorgiError("unknown-job", f"the job {job.id} was not found", hint=CHECK_ID)
+    if status.state != "deleted":
+        return
+    topic = job._address.topic
+    try:
+        await info_of(job._watch.shell, topic)
+    except CorgiError as error:
+        if error.code != "unknown-topic":
+            raise
+        text = f"the job {job.id} was not found: its topic {topic} does not exist, or was deleted"
+        raise CorgiError("unknown-job", text, hint=CHECK_ID) from None
 
 
 async def _is_batch(job: SubmittedJob[bytes]) -> bool:

@@ -96,7 +96,8 @@ async def ask_about(
                 await asyncio.sleep(pause_s)
             elif waited_s:  # the deletion has finished
                 break
-    return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted") for index in range(len(queries))]))
+    exact = "not_found" if info is not None and partition >= len(info.groups) else ""
+    return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted", exact=exact) for index in range(len(queries))]))
 
 
 async def _topic_info(shell: Shell, topic: str, *, cached: bool) -> TopicInfo | None:

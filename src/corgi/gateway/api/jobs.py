@@ -9,15 +9,18 @@ from litestar import get, post
 from litestar.params import QueryParameter
 
 from corgi import Cancellation
-from corgi.gateway.api.common import After, Client, Group, Limit, Page, TopicPath
+from corgi.gateway.api.common import After, Client, Group, Key, KeyBase64, Limit, Page, TopicPath, bytes_of
 from corgi.gateway.messages import StoredMessage, to_json
 
-State = Literal["ready", "running", "retrying", "waiting", "delayed"]
+State = Literal[
+    "ready", "running", "retrying", "waiting", "delayed",
+    "succeeded", "failed", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "unknown",
+]  # fmt: skip
 JobId = Annotated[str, QueryParameter(description="The job's ID, such as `mail/0@17`.", max_length=1_000)]
-JobState = Annotated[
-    State | None, QueryParameter(name="state", description="Which jobs to list. Only `task_id` needs no state.")
+JobState = Annotated[State | None, QueryParameter(name="state", description="Only the jobs in this state.")]
+TaskId = Annotated[
+    str | None, QueryParameter(description="Only the unfinished jobs of a framework's task with this ID.")
 ]
-TaskId = Annotated[str | None, QueryParameter(description="Only the jobs of a framework's task with this ID.")]
 TaskName = Annotated[str | None, QueryParameter(description="Only the jobs whose task has this name.")]
 TaskTopic = Annotated[
     str | None,
@@ -46,6 +49,8 @@ class Job(msgspec.Struct):
         task_id: The ID that a task framework has given it, or "".
         task_name: The name of that task, or "".
         held_by: The open transaction that it waits for, or "".
+        job_id: The ID for `/job`, or "" if it was published and not submitted.
+        ended_ms: When it has ended, or 0.
     """
 
     id: str
@@ -61,6 +66,8 @@ class Job(msgspec.Struct):
     task_id: str
     task_name: str
     held_by: str
+    job_id: str
+    ended_ms: int
 
 
 class Expedited(msgspec.Struct):
@@ -79,23 +86,33 @@ async def list_jobs(
     topic: TopicPath,
     group: Group,
     job_state: JobState = None,
+    key: Key = None,
+    key_base64: KeyBase64 = None,
     after: After = None,
     limit: Limit = 100,
     task_id: TaskId = None,
     task_name: TaskName = None,
 ) -> Page[Job]:
-    """List the jobs in one state
+    """List jobs by state and key
 
+    Finished jobs are listed while they are stored. With a key, the delayed jobs come first, and then the latest.
     A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
     """
     page = await mq.jobs.list(
-        topic, group=group, state=job_state, after=after, limit=limit, task_id=task_id, task_name=task_name
+        topic,
+        group=group,
+        state=job_state,
+        key=bytes_of(key, key_base64, "key"),
+        after=after,
+        limit=limit,
+        task_id=task_id,
+        task_name=task_name,
     )
     jobs = [
         Job(
             one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
             to_json(one.message, StoredMessage), one.error, one.traceback, one.task_id, one.task_name,
-            one.held_by,
+            one.held_by, one.job_id, one.ended_ms,
         )
         for one in page.items
     ]  # fmt: skip

@@ -13,7 +13,14 @@ from litestar.params import JSONBody, QueryParameter
 from msgspec import Meta
 
 from corgi import CorgiError, JobStatus, JobStep, Message, SubmittedJob
-from corgi._internal import JobSnapshot, await_snapshot, finish_with_result, send_or_refuse, snapshot_of
+from corgi._internal import (
+    JobSnapshot,
+    await_snapshot,
+    cancel_or_refuse,
+    finish_with_result,
+    send_or_refuse,
+    snapshot_of,
+)
 from corgi.base.flows import NAME_CHARACTERS_MAX
 from corgi.base.job_results import State
 from corgi.gateway.api.common import DURATION_PATTERN, Client, Name, Shared, TopicPath, bytes_of, seconds_of
@@ -219,7 +226,7 @@ async def read_job(
     """Read a submitted job
 
     Returns its state, progress, steps and result, once it has ended or the wait is over. The status is 200 in every
-    state.
+    state, and 404 if the ID is wrong or its topic does not exist.
     """
     wait_s = seconds_of(wait, "wait", WAIT_S_MAX)
     job = mq.job(job_id)
@@ -248,8 +255,7 @@ async def cancel_submitted_job(mq: Client, job_id: JobId) -> None:
 
     The right to publish is enough. The error is `job-over` if the job has already ended.
     """
-    if not await mq.job(job_id).cancel():
-        raise CorgiError("job-over", "the job has already ended", hint="read the job to see how")
+    await cancel_or_refuse(mq.job(job_id))
 
 
 @post("/job/values", status_code=204)
@@ -279,11 +285,11 @@ class _JobEvents:
         self._job = job
         self._statuses: AsyncIterator[JobStatus] = job.follow(None)
         self._pending: asyncio.Task[bytes] | None = None
-        self._ended = False
+        self._was_seen = self._ended = False
 
     async def next(self) -> bytes:
-        snapshot = await snapshot_of(self._job, await anext(self._statuses))
-        self._ended = snapshot.status.ended
+        snapshot = await snapshot_of(self._job, await anext(self._statuses), was_seen=self._was_seen)
+        self._was_seen, self._ended = True, snapshot.status.ended
         return event(msgspec.json.encode(_outcome(snapshot)))
 
     async def read(self, wait_s: float) -> bytes | None:

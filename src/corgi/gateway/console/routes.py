@@ -31,6 +31,7 @@ from corgi.gateway.console.pages import (
     cluster,
     dead_letters,
     groups,
+    job_actions,
     jobs,
     limits,
     message,
@@ -38,6 +39,7 @@ from corgi.gateway.console.pages import (
     outcomes,
     queues,
     scheduled,
+    search,
     topics,
 )
 from corgi.gateway.console.rendering import environment
@@ -50,6 +52,7 @@ from corgi.gateway.root_path import add_root
 
 SECTIONS = (
     cluster, topics, message, groups, queues, jobs, limits, apps, outcomes, dead_letters, scheduled, mirrors, access,
+    job_actions, search,
 )  # fmt: skip
 CSRF_COOKIE, NOTICE_COOKIE = "corgi_csrf", "corgi_notice"
 NOTICE_CHARACTERS_MAX = 300

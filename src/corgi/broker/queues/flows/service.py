@@ -20,7 +20,7 @@ from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs, manages
-from corgi.broker.queues.flows import edits, values
+from corgi.broker.queues.flows import edits, sleeps, values
 from corgi.broker.queues.flows.journals import READ_BYTES, RECORD_BYTES, Journals, Round
 from corgi.broker.queues.flows.leader import RETRY_S, FlowLeader, Tools
 from corgi.broker.queues.flows.records import Head
@@ -238,6 +238,29 @@ class Flows(Service):
         """Return a reader of a partition's heads, if it has steps."""
         log = self._steps_log(part)
         return None if log is None else Journals(self._host, self._tools.newest, self._read, part, log)
+
+    async def flows_among(self, part: Partition, offsets: Collection[Offset]) -> set[Offset]:
+        """Return the jobs that have stored a step. Raises CorgiError."""
+        return set(await self._heads_at(part, offsets))
+
+    async def is_asleep(self, part: Partition, offset: Offset) -> bool:
+        """Return whether a postponed job would only wait again if it ran now. Raises CorgiError."""
+        found = (await self._heads_at(part, [offset])).get(offset)
+        return found is not None and await sleeps.is_asleep(await self.journals_of(part), *found)
+
+    async def _heads_at(self, part: Partition, offsets: Collection[Offset]) -> dict[Offset, tuple[bytes, Head]]:
+        if not (offsets and self.has_steps(part.log.topic)):
+            return {}
+        journals = await self.journals_of(part)
+        messages = await self._tools.lookup.find(part.group, part.log, offsets)
+        source = self._host.meta.topics.by_id.get(part.log.topic)
+        place = "" if source is None else source.name, part.log.partition
+        tokens = {
+            at: token_of(one.headers) or flows.token_of_published(*place, at, one.key, one.value, one.headers)
+            for at, one in messages.items()
+        }
+        heads = await journals.heads(list(tokens.values()))
+        return {at: (token, head) for at, token in tokens.items() if (head := heads[token]) and head.count}
 
     async def continued(self, part: Partition, token: bytes, offset: Offset) -> None:
         """Note that the copy of a dead letter continues a job. Raises CorgiError."""

@@ -187,7 +187,18 @@ class Inquiry:
         job = self.unfinished.pop(index)
         if state == "result_expired" and job.scope != self._scope and job.scope.startswith(self._history):
             state, error = "deleted", ""  # it was in an earlier topic of this name
-        self._ended[index] = JobReport(index, state, None, value, error, offset=job.offset, supplement=supplement)
+        exact, error = ("not_found", "") if self._has_never_existed(job, state) else ("", error)
+        self._ended[index] = JobReport(index, state, None, value, error, None, job.offset, supplement, exact)
+
+    def _has_never_existed(self, job: JobQuery, state: str) -> bool:
+        """Return whether a job that is missing has a wrong ID, because nothing can have removed it."""
+        if state not in ("deleted", "result_expired") or job.scope:
+            return False
+        log = self._part.log
+        if self._sources.may_be_reused(SettledJob(job.token, max(job.offset, log.end), (), False, False, False)):
+            return False
+        is_complete = not (log.start or log.cleaned.to or self._results.start or log.mirror is not None)
+        return state == "deleted" or (is_complete and job.offset < 0 and bool(job.timer))
 
     # Finding the jobs
 

@@ -6,10 +6,11 @@ later, so no attempt and no lease is overwritten.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice
+from typing import Protocol
 
-from corgi.base.errors import OK
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Cause, Verdict
@@ -17,7 +18,7 @@ from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.queues.workers import continuing_jobs
@@ -30,11 +31,20 @@ from corgi.wire.steering_messages import ExpediteJobs, ExpediteJobsReply
 EXPEDITED_MAX = 1_000  # entries of the retry table that one request examines
 
 
+class Sleepers(Protocol):
+    """See ``flows.service.Flows``."""
+
+    async def flows_among(self, part: Partition, offsets: Collection[Offset]) -> set[Offset]: ...
+
+    async def is_asleep(self, part: Partition, offset: Offset) -> bool: ...
+
+
 class Backoffs(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, flows: Sleepers) -> None:
         self._host = host
+        self._flows = flows
         self._led = led
 
     @handles(
@@ -46,6 +56,7 @@ class Backoffs(Service):
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
             await self._led.barrier(part)
+            spared = await self._waiting_flows(part, message)
             consumers = self._led.view_of(part, message.group)
             dispatch = consumers.dispatch
             if not message.onward and message.first in continuing_jobs(consumers):
@@ -55,12 +66,26 @@ class Backoffs(Service):
             consumers.require_holders()
             end = part.log.end if message.onward else message.first + 1
             attempts, resume = _waiting(consumers, max(message.first, part.log.start), end, message.exact)
+            attempts = {offset: count for offset, count in attempts.items() if offset not in spared}
             if not attempts:
                 return ExpediteJobsReply(OK, "", 0, resume)
             await end_backoffs(self._led, consumers, attempts, Cause.RUN_NOW, message.by)
             if message.onward and resume < 0:
                 dispatch.rechecks.resume_waiting()  # it drops the timers of the ended backoffs
             return ExpediteJobsReply(OK, "", len(attempts), resume)
+
+    async def _waiting_flows(self, part: Partition, message: ExpediteJobs) -> set[Offset]:
+        """Return the flows that a request for many jobs leaves waiting. Refuse one for a flow that would wait again."""
+        if message.group != part.log.settings.results_group or message.exact == "retrying":
+            return set()
+        end = part.log.end if message.onward else message.first + 1
+        consumers = self._led.view_of(part, message.group)
+        waiting, _ = _waiting(consumers, max(message.first, part.log.start), end, "waiting")
+        if message.onward:
+            return await self._flows.flows_among(part, waiting)
+        if waiting and await self._flows.is_asleep(part, message.first):
+            raise CorgiError("job-waiting")
+        return set()
 
 
 async def end_backoffs(

@@ -321,8 +321,10 @@ class CorgiForwarders:
     ) -> Message[bytes] | None:
         """Return the newest message of a key. It reflects every publish that was acknowledged before the call.
 
+        In a compacted topic, it finds the key in any partition. If several hold it, the latest timestamp wins.
+
         In a handler, it first waits until this client's exactly-once workers have stored their results for the key.
-        That wait has no timeout of its own.
+        An exactly-once handler also waits for open transactions with the key. Neither wait has a timeout of its own.
 
         Args:
             topic: A compacted topic, or a topic with queues.
@@ -334,7 +336,8 @@ class CorgiForwarders:
             The message, or None if the key has none, or if its newest message has no value.
 
         Raises:
-            CorgiError: `unknown-topic`, or `invalid-argument` for a topic of another kind.
+            CorgiError: `unknown-topic`, `invalid-argument` for a topic of another kind, or `ambiguous-key` if the
+                partitions do not show which message is the newest.
         """
         return self._thread.call(lambda: self._mq.get(topic, key, after=after, wait=wait), limits.long_poll(wait))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.client.admin.finished_jobs import FinishedJob, FinishedState
-from corgi.client.admin.jobs import Cancellation, Job, JobState, WaitingState
+from corgi.client.admin.jobs import AnyState, Cancellation, Job, WaitingState
 from corgi.client.admin.jobs import Jobs as AsyncJobs
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.pages import Page
@@ -21,29 +21,34 @@ class Jobs:
         topic: str,
         *,
         group: str,
-        state: JobState | None,
+        state: AnyState | None = None,
+        key: str | bytes | None = None,
         after: str | None = None,
         limit: int = 100,
         task_id: str | None = None,
         task_name: str | None = None,
     ) -> Page[Job]:
-        """Return a page of the jobs in one state, by partition and offset. Delayed jobs are sorted by due time.
+        """Return a page of a topic's jobs, by state and key. Finished jobs are listed while their messages are stored.
 
+        Without a key, the jobs in one unfinished state are sorted by partition and offset, or delayed ones by due time.
+        Any other listing has the delayed jobs first, and then the latest published first.
         A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
 
         Args:
             topic: The topic.
             group: The consumer group.
-            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet. With
-                `task_id`, None means any state.
+            state: "ready", "running", "retrying", "waiting" or "delayed". A prefetched job is not running yet.
+                It can also be the state of a `FinishedJob`. By default, any state.
+            key: Only the jobs with this key. The nodes have an index of keys.
             after: The `next` of the previous page.
             limit: The maximum number of jobs, up to 1,000.
-            task_id: Only the jobs of the task with this ID. The nodes search the topic, and the result is one page.
+            task_id: Only the unfinished jobs of the task with this ID. The nodes search the topic, and the result is
+                one page.
             task_name: Only those jobs of the page whose task has this name.
         """
         return self._thread.call(
             lambda: self._jobs.list(
-                topic, group=group, state=state, after=after, limit=limit, task_id=task_id, task_name=task_name
+                topic, group=group, state=state, key=key, after=after, limit=limit, task_id=task_id, task_name=task_name
             )
         )
 
@@ -51,6 +56,8 @@ class Jobs:
         self, topic: str, *, group: str, state: FinishedState | None = None, after: str | None = None, limit: int = 50
     ) -> Page[FinishedJob]:
         """Return a page of the finished jobs whose messages are still stored, the latest published first.
+
+        A job that was retried as a new message, by its framework or from its dead letter, is listed only as that one.
 
         The order holds within each set of 32 partitions. A page examines a bounded number of jobs, so it may be short
         or empty although `next` is set. For the `results_group` of a topic, the nodes skip the jobs in other states,
@@ -111,17 +118,18 @@ class Jobs:
             topic: As for `cancel`.
 
         Raises:
-            CorgiError: As for `cancel`, or "outcome-unknown" as for `timers.fire`.
+            CorgiError: As for `cancel`, or "outcome-unknown" as for `timers.fire`. "job-waiting" for a flow that waits
+                for a sleep, a step's backoff or a value. One that waits for children only checks on them.
         """
         self._thread.call(lambda: self._jobs.run_now(id, group=group, topic=topic))
 
     def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
-        """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
+        """Like `run_now`, for all jobs of a topic that are retrying, waiting or delayed, except waiting flows.
 
         Args:
             topic: The topic.
             group: The consumer group. Delayed jobs are published for all groups.
-            state: Only the "retrying" or only the "delayed" jobs. By default, both.
+            state: Only the "retrying", the "waiting" or the "delayed" jobs. By default, all three.
 
         Returns:
             The number of jobs whose wait has ended. It may be too low if a leader changed meanwhile.

@@ -64,7 +64,7 @@ class Queues:
         return self._thread.call(lambda: self._queues.describe(topic, key, group=group))
 
     def peek(self, topic: str, key: str | bytes, *, group: str, limit: int = 10) -> Sequence[Message[bytes]]:
-        """Return the next messages of a queue without consuming them.
+        """Return the next messages of a queue without consuming them, up to about 4 MiB.
 
         Args:
             topic: The topic.
@@ -111,21 +111,26 @@ class Queues:
         """Undo `pause` with the same arguments. Resuming the group does not resume its paused keys."""
         self._thread.call(lambda: self._queues.resume(topic, group=group, key=key))
 
-    def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
+    def configure(
+        self, topic: str, *, group: str, key: str | bytes | None = None, **limits: Unpack[QueueLimits]
+    ) -> QueueControls:
         """Set a consumer group's concurrency and rate limits. They apply to all of its workers together.
 
         Args:
             topic: The topic.
             group: The consumer group. It need not exist yet.
+            key: Give only this key its own `key_concurrency` or `key_rate`, higher or lower than the group's. Its
+                default is the group's limit. At most 1,000 keys of a partition can have their own.
             **limits: See `QueueLimits`. A limit that is omitted stays as it is, and None restores its default.
 
         Returns:
             The group's controls after the change.
 
         Raises:
-            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
+            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed. With `key`,
+                "unsupported-version" below feature level 11.
         """
-        return self._thread.call(lambda: self._queues.configure(topic, group=group, **limits))
+        return self._thread.call(lambda: self._queues.configure(topic, group=group, key=key, **limits))
 
     def controls(self, topic: str, *, group: str) -> QueueControls:
         """Return a consumer group's pauses and limits.

@@ -174,7 +174,8 @@ class Topics:
 
         Args:
             name: The topic.
-            partitions: The new partition count, which cannot shrink. 0 keeps the current count.
+            partitions: The new partition count, which cannot shrink. 0 keeps the current count. A compacted or
+                colocated topic cannot grow once it has messages.
             timeout: How long to wait for the cluster.
             **config: The settings to change, as in ``create``. None restores a default.
 

@@ -13,13 +13,11 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
-from corgi.base import job_results
 from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.flows import ENTRIES_MAX, FORMAT, Entry, derived_token
+from corgi.base.flows import ENTRIES_MAX, FORMAT, Entry, token_of_published
 from corgi.base.ids import Offset
 from corgi.base.limits import KIB, MIB
-from corgi.base.origin_headers import SCHEDULED_AT
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.flows.journal import Journal
@@ -57,11 +55,10 @@ Portion = dict[Journal, list[_Update]]
 
 
 def token_of_flow(job: Delivered[bytes]) -> bytes:
-    """A published job, or a run scheduled below level 11, has no token. It gets one that its letter's copy has too."""
+    """A published job, or a run scheduled below level 11, has no token."""
     if (token := getattr(job.headers, "token", None)) is not None:
         return cast("bytes", token)
-    first = job_results.offset_in(job.header(job_results.FIRST_OFFSET), job.offset)
-    return derived_token(job.topic, job.partition, first, job.key, job.value, job.header(SCHEDULED_AT))
+    return token_of_published(job.topic, job.partition, job.offset, job.key, job.value, job.headers)
 
 
 class JournalUpdates:

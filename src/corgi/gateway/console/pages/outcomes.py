@@ -1,21 +1,25 @@
-"""The state, progress, steps and result of a submitted job."""
+"""A job's page: its state, last error, next attempt, progress, steps and result."""
 
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from corgi import CorgiError, MessageTrace
 from corgi._internal import JobSnapshot, await_snapshot, notable_children, submitted_id
+from corgi.gateway.console.pages.job_view import current_states, obstacle_of, view_of
 from corgi.gateway.console.payloads import Payload, payload
+from corgi.gateway.console.timeline import Timeline
 from corgi.gateway.console.visit import Download, Result, View, Visit, page
 
 FAILED_JOBS_MAX = 50  # of a batch that are listed
 CHILDREN_SHOWN = 5  # of each call in the list of steps, which links to the others
-_TONES = {"succeeded": "good", "dead": "bad"}
-_STEP_TONES = _TONES | {"failed": "bad"} | dict.fromkeys(("waiting", "sent", "unfinished", "old", "new"), "idle")
+_TONES = {"succeeded": "good", "dead": "bad", "retrying": "warn", "running": "info", "cancelled": "idle"}
+_NEUTRAL = ("waiting", "sent", "unfinished", "old", "new", "ready", "delayed")
+_STEP_TONES = _TONES | {"failed": "bad"} | dict.fromkeys(_NEUTRAL, "idle")
 
 
 class Outcome(NamedTuple):
@@ -30,8 +34,9 @@ class Outcome(NamedTuple):
 
 
 async def job(visit: Visit) -> Result:
-    """How has this job ended? The page also works after its message is deleted."""
-    snapshot = await _snapshot(visit)
+    """What has become of this job? The page of a submitted one also works after its message is deleted."""
+    view = await view_of(visit, visit.query["id"])
+    snapshot = view.snapshot
     steps = snapshot.status.steps
     if chosen := [step for step in steps if step.name == visit.query["step"]]:
         shown = visit.slice(list(enumerate(chosen[0].children)))
@@ -40,7 +45,13 @@ async def job(visit: Visit) -> Result:
         shown = visit.slice(steps)
         rows = [(step, notable_children(step, CHILDREN_SHOWN)) for step in shown.rows]
     outcome = _shown(snapshot, visit.query["as"])
-    return page("job", outcome=outcome, steps=rows, shown=shown, is_one_call=bool(chosen), tones=_STEP_TONES)
+    states = await current_states(visit, [child for _, children in rows for _, child in children])
+    await visit.decoding.load([view.stored.message] if view.stored else [])
+    return page(
+        "job", outcome=outcome, view=view, steps=rows, shown=shown, is_one_call=bool(chosen), tones=_STEP_TONES,
+        states=states, timeline=Timeline(steps, time.time(), has_ended=snapshot.status.ended),
+        obstacle=await obstacle_of(visit, view),
+    )  # fmt: skip
 
 
 async def result(visit: Visit) -> Result:

@@ -36,6 +36,23 @@ async def cancel(visit: Visit) -> Result:
     return Redirect("/scheduled", "Cancelled the delayed message.")
 
 
+async def run_now(visit: Visit) -> Result:
+    """Publish a delayed message now, or a schedule's message once, after confirmation."""
+    topic, timer, name = visit.query["topic"], visit.query["timer"], visit.query["name"]
+    if visit.form is None and timer:
+        effects = [f"It is published to {topic} at once, for all consumer groups, and not again when it was due."]
+        return confirm("Publish this delayed message now?", effects, "Run now", _back(visit), gentle=True)
+    if visit.form is None:
+        effects = [f"Its message is published to {topic} once.", "Its regular times stay as they are."]
+        return confirm(f"Run the schedule {name} now?", effects, "Run now", _back(visit), gentle=True)
+    if timer:
+        await visit.mq.timers.fire(timer)
+        await visit.monitor.feed(("timers", None), lambda mq: mq.timers.list(None, limit=TIMERS)).renew()
+        return Redirect(_back(visit), "Published the delayed message.")
+    await visit.mq.schedules.fire(name, topic)
+    return Redirect(_back(visit), f"Ran the schedule {name}.")
+
+
 async def change(visit: Visit) -> Result:
     """Change the times of a schedule, after confirmation. Its message stays."""
     topic, name = visit.query["topic"], visit.query["name"]
@@ -88,6 +105,7 @@ def _back(visit: Visit) -> str:
 ROUTES: dict[str, View] = {
     "/scheduled": scheduled,
     "/scheduled/cancel": cancel,
+    "/scheduled/run-now": run_now,
     "/scheduled/change": change,
     "/scheduled/delete": delete,
 }
