@@ -66,7 +66,7 @@ async def test_a_shared_dead_letter_queue_counts_once_and_each_source_has_its_ow
 async def test_a_queue_that_nobody_has_polled_shows_its_counts(site: Site) -> None:
     await sqs_queues(site.mq, "idle")
     await site.mq.publish_many("idle", [b"job"] * 7)
-    await page_with(site.http, "/queues", '<td class="num">7</td>')
+    await page_with(site.http, "/queues", 'class="num">7</td>')
 
 
 async def test_letters_are_shown_after_their_dead_letter_queue_was_deleted(site: Site) -> None:
@@ -98,8 +98,8 @@ async def test_a_user_who_may_not_count_dead_letters_gets_no_all_clear(capsys: p
         page = await page_with(http, "/dead-letters", "There may be dead letters")
         assert "Nothing to do" not in page
         await page_with(http, "/", "or more")
-        page = await page_with(http, "/queues", '<td class="num">0</td>')
-        assert '<td class="num">–</td></tr>' in page
+        page = await page_with(http, "/queues", 'class="num">0</td>')
+        assert 'class="num">–</td></tr>' in page
 
         address = f"corgi://ann:ann-secret@{broker.servers}"
         assert await asyncio.to_thread(main, ["queue", "stats", "a", "--group", "sqs", "--cluster", address]) == 0

@@ -79,7 +79,7 @@ async def test_a_form_needs_its_csrf_token_and_a_deletion_the_typed_name(site: S
     assert (await site.mq.topics.describe("b")).config["priorities"] == "10"
     await site.mq.topics.delete("b")
     assert "Published." in (await submit(site.http, "/topic/publish?name=a", value="[1]", headers="h=v")).text
-    await submit(site.http, "/topic/alter?name=a&setting=retention_ms&value=86400000")
+    await submit(site.http, "/topic/alter?name=a&setting=retention_ms&value=1d")
     assert (await site.mq.topics.describe("a")).config["retention_ms"] == "86400000"
     assert "1 message and" in (await site.http.get("/topic/delete?name=a")).text
     assert (await submit(site.http, "/topic/delete?name=a", typed="b")).status_code == 400

@@ -144,7 +144,7 @@ async def test_a_viewer_sees_the_counts_and_the_pause() -> None:
         await mq.users.add("support", consume="mail", view_jobs="g")
         token = (await mq.tokens.create("support")).secret
         http.headers["authorization"] = f"Bearer {token}"
-        assert "Failing" in await page_with(http, "/queues?topic=mail&group=g", "g is paused")
+        assert "Retrying" in await page_with(http, "/queues?topic=mail&group=g", "g is paused")
         await mq.users.grant("support", consume="mail.dead.g", view_jobs="g.replay")
         await mq.topics.create("mail.dead.g", colocate_with="mail")
         async with corgi.connect(broker.servers, token=token) as viewer:

@@ -357,7 +357,7 @@ cases(
     {"topics.alter": lambda mq, _: mq.topics.alter("spare", retention_ms=10**9)},
     "corgi topic alter spare --config retention_ms=1000000000",
     'PATCH /v1/topics/spare {"config":{"retention_ms":"1000000000"}}',
-    "POST /topic/alter?name=spare&setting=retention_ms&value=1000000000",
+    "POST /topic/alter?name=spare&setting=retention_ms&value=12d",
     given=a_topic,
 )
 cases("alter spare", {"topics.alter": lambda mq, _: mq.topics.alter("spare", partitions=3)}, given=a_topic)

@@ -340,7 +340,7 @@ class Services:
         self.administration.preferred_leader = node.membership.roster.preferred_of
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
-            self._holders, self._continuing,
+            self._holders, self._has_takers, self._continuing,
             self.key_indexes.search,
         )  # fmt: skip
         history = JobHistory(node, self.traces.indexes, node.values.read)
@@ -499,6 +499,12 @@ class Services:
         led = self.led_partitions.partitions.get((topic, partition))
         works = {} if led is None else led.works
         return [(name, worker) for name, work in works.items() if (worker := work.holder_of(offset))]
+
+    def _has_takers(self, topic: TopicId, partition: int, group: str) -> bool:
+        """Return whether a consumer group polls a partition that this node leads, or has timed leases there."""
+        led = self.led_partitions.partitions.get((topic, partition))
+        work = None if led is None else led.works.get(group)
+        return work is not None and bool(work.pooled or work.shares or work.timed.leases)
 
     def _continuing(self, topic: TopicId, partition: int, group: str) -> set[int]:
         """Return the jobs that run although a consumer group has acknowledged them, if this node leads them."""

@@ -33,7 +33,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, write
 from corgi.broker.trace import rules
-from corgi.broker.trace.assembly import Assembly, InFlight
+from corgi.broker.trace.assembly import Assembly, HasTakers, InFlight
 from corgi.broker.trace.finished import Continuing, find_finished
 from corgi.broker.trace.index import FOLLOW_POSTINGS_MAX, INLINE_POSTINGS_MAX, HistoryIndexes, InMemory
 from corgi.broker.trace.jobs import Job, check_open, run_job
@@ -80,6 +80,7 @@ class Traces(Service):
         read: ReadValue,
         in_memory: InMemory,
         in_flight: InFlight,
+        has_takers: HasTakers,
         continuing: Continuing,
         search_key: SearchKey,
     ) -> None:
@@ -89,6 +90,7 @@ class Traces(Service):
         self._names = names
         self._read = read
         self._in_flight = in_flight
+        self._has_takers = has_takers
         self._continuing = continuing
         self._search_key = search_key
         self.indexes = HistoryIndexes(in_memory, read)
@@ -153,7 +155,7 @@ class Traces(Service):
 
     async def _trace(self, target: _Target, request: t.TraceMessages) -> t.TraceMessagesReply:
         await self._catch_up_with_leader(target)
-        assembly = Assembly(self._host, self.indexes, self._in_flight, target.group, target.log)
+        assembly = Assembly(self._host, self.indexes, self._in_flight, target.group, target.log, self._has_takers)
         traces = await self._run(target, assembly.run(request.offsets, request.traceback_of))
         producers = sorted({one.producer for one in traces if one.producer is not None})
         lookups = {producer: self._host.driver.start(self._names.find(*producer)) for producer in producers}
