@@ -85,7 +85,10 @@ async def test_console_follows_a_task_and_runs_scheduled_jobs(travel):
 
     for wrong in ("celery/0@99", "celery/7@0", "celery/0/00", "nothing", ""):
         assert (await site.http.get(url("/job", id=wrong))).status_code == 404, wrong
-    assert "Not found" in (await site.http.get(url("/search", q="nobody"))).text
+    for address in (url("/search", q="nobody"), url("/job", id="travel.book~name=nobody")):
+        assert "Not found" in (await site.http.get(address)).text
+    by_name = (await site.http.get(url("/job", id="travel.book~name=booking-7"))).text
+    assert "name" not in link(by_name, "cancel")
     for after in ("x", "0-1", "1", "2-0", "1-0-0"):
         response = await site.http.get(url("/search", q="k", topic="celery", group="workers", after=after))
         assert response.status_code == 400, after

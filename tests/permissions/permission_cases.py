@@ -657,7 +657,7 @@ cases(
     given=a_job_with_result,
 )
 cases(
-    "read calls, read g",
+    "read calls, describe g",
     {"jobs.list": lambda mq, _: mq.jobs.list("calls", key="nobody", **G)},
     *("corgi job list calls --group g --key nobody", "GET /v1/topics/calls/jobs?group=g&key=nobody"),
     "GET /search?q=nobody&topic=calls&group=g",

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.long
 
 HIDDEN_DEFAULTS = {  # they still apply, but are no longer in the signature
     "command dev lost --nodes=3",
+    "command job list lost --state='running'",
     "sdk corgi.Topic.publish lost acks='quorum'",
     "sdk corgi.sync.Corgi.publish lost acks='quorum'",
     "sdk corgi.sync.Topic.publish lost acks='quorum'",

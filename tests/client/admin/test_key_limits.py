@@ -97,6 +97,14 @@ async def test_own_limit_survives_a_failover(virtual_cluster, mq, name):
     assert await leased_by_key(mq, name) == {"premium": 3, "noisy": 1, "usual": 1}
 
 
+async def test_own_limit_survives_a_restart(virtual_cluster, mq, name):
+    await topic_with(mq, name, *JOBS)
+    await mq.queues.configure(name, key="premium", key_concurrency=3, **G)
+    virtual_cluster.outage()
+    await asyncio.sleep(5)
+    assert await leased_by_key(mq, name) == {"premium": 3, "noisy": 1, "usual": 1}
+
+
 async def test_own_limit_survives_deploys(mq):
     async def bill() -> None: ...
 

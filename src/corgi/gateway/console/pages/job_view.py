@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
 from corgi import CorgiError, Job, JobChild, JobStatus, JobStep
-from corgi._internal import JobSnapshot, await_snapshot, is_job_id, is_stored_id, job_in_any_state
+from corgi._internal import JobSnapshot, await_snapshot, is_job_id, is_stored_id, job_in_any_state, located_id
 from corgi.base.job_results import State
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.console.formats import count
 from corgi.gateway.console.pages.search import groups_of
-from corgi.gateway.console.visit import Visit
+from corgi.gateway.console.visit import ROWS, Visit
 
 CHILDREN_NAMED = 10  # in a confirmation
 _OBSTACLES = ("paused", "limited", "no_worker")
@@ -53,6 +53,8 @@ async def view_of(visit: Visit, id_: str) -> JobView:
         raise CorgiError("unknown-job", f"{id_[:300]!r} was not found: it is not the ID of a job", hint=_HINT)
     topic, group = id_.partition("~")[0].partition("/")[0], visit.query["group"]
     snapshot = await await_snapshot(visit.mq.job(id_)) if is_job_id(id_) else None
+    if snapshot is not None and "~name=" in id_ and snapshot.status.state != "unknown":
+        snapshot = snapshot._replace(id=await located_id(visit.mq, id_))  # an action must not reach a later holder
     stored = None
     try:
         described = await visit.mq.topics.describe(topic)
@@ -84,7 +86,7 @@ async def obstacle_of(visit: Visit, view: JobView) -> str:
 
 
 async def current_states(visit: Visit, children: Iterable[JobChild]) -> dict[str, str]:
-    """Return by their IDs the states of the children whose outcomes their caller lacks, if the viewer may see them."""
+    """Return by their IDs the states of the first children whose outcomes their caller lacks."""
 
     async def state_of(id_: str) -> str:
         try:
@@ -94,7 +96,7 @@ async def current_states(visit: Visit, children: Iterable[JobChild]) -> dict[str
                 raise
             return "unfinished"
 
-    ids = [child.id for child in children if child.id and child.state == "unfinished"]
+    ids = [child.id for child in children if child.id and child.state == "unfinished"][:ROWS]
     return dict(zip(ids, await asyncio.gather(*map(state_of, ids)), strict=True))
 
 
