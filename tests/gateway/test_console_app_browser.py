@@ -39,7 +39,7 @@ class Shop(NamedTuple):
 async def fill(mq: corgi.Corgi, stack: contextlib.AsyncExitStack, connection: corgi.Connecting) -> None:
     app, stop = corgi.App("shop", connection=connection), asyncio.Event()
 
-    @app.job
+    @app.job()
     async def book(_: int, job: corgi.Context) -> int:
         return await job.wait_for("paid", int, timeout="7d")
 
@@ -52,7 +52,7 @@ async def fill(mq: corgi.Corgi, stack: contextlib.AsyncExitStack, connection: co
     async def send_confirmation_mail(_: int) -> None:
         raise ConnectionError("the server refused <img src=x>")
 
-    @app.job
+    @app.job()
     async def report(_: int) -> None: ...
 
     async def has_settled() -> bool:
@@ -95,7 +95,7 @@ async def shows(page: Page, *texts: str) -> None:
     await expect(page.locator("main img, main script")).to_have_count(0)
 
 
-async def counts_of(page: Page, function: str, *expected: int | str) -> None:
+async def counts_of(page: Page, function: str, *expected: int) -> None:
     """Check a function's row: its jobs by state, those that have succeeded, and its workers."""
     row = page.locator("tbody tr").filter(has=page.get_by_role("link", name=function, exact=True))
     await expect(row.locator("td.num:visible")).to_have_text([str(one) for one in expected])
@@ -155,7 +155,7 @@ async def test_viewer_sees_the_totals_and_changes_nothing() -> None:
     async with shop_for("ann") as (page, url, mq):
         await page.get_by_role("link", name="App shop").click()
         await shows(page, "send_confirmation_mail: 1 retrying job", "ConnectionError: the server refused")
-        await counts_of(page, "book", 0, 0, 0, JOBS, 0, "–", 0, 1)  # it may not count dead letters
+        await counts_of(page, "book", 0, 0, 0, JOBS, 0, 0, 0, 1)
         await page.get_by_role("link", name=str(JOBS)).first.click()
         await expect(page.locator("nav.tabs.small [aria-current]")).to_have_text("Waiting")
         await expect(page.locator("tbody tr")).to_have_count(JOBS)
