@@ -32,7 +32,7 @@ Code = Literal[
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
-    "unknown-job", "too-many-steps", "invalid-step", "name-in-use", "ambiguous-key", "job-waiting",
+    "unknown-job", "job-waiting", "too-many-steps", "invalid-step", "name-in-use", "ambiguous-key",
     "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "topic-full", "store-moving",
     "job-failed", "result-expired", "no-worker",
 ]  # fmt: skip
