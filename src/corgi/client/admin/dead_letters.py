@@ -36,7 +36,7 @@ from corgi.base.records import RecordFields
 from corgi.base.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
-from corgi.client.admin.letter_copies import LetterCopies, note_continued
+from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
@@ -140,6 +140,7 @@ class LetterIds(NamedTuple):
 
 Selection = Callable[[DeadLetter], bool]
 # Acts on a chunk, directly or in the transaction that resolves it, and returns the letters that it could not resolve.
+_Sequel = Callable[[], Awaitable[None]]
 _Action = Callable[[Sequence[DeadLetter], Atomic], Awaitable[list[DeadLetter]]]
 _Resolver = Callable[[DeadLetter], Awaitable[bool]]  # returns whether it has resolved the letter
 
@@ -278,7 +279,8 @@ class DeadLetters:
             return await self._resolve_redriven(redriven, select, copies)
         route = await route_of(self._shell, self._topic)
         republish = partial(self._republish, copies=copies, trust=trust)
-        return await self._resolve(republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES), select)
+        bytes_max = min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES)
+        return await self._resolve(republish, bytes_max, select, partial(copies.note_continued, route))
 
     # Letters in a redrive topic
 
@@ -330,12 +332,15 @@ class DeadLetters:
         if chunk:
             yield chunk
 
-    async def _resolve(self, action: _Action, bytes_max: int, select: Selection | None) -> Resolution:
-        done = [await self._resolve_partition(one, action, bytes_max, select) for one in await self._cursors()]
+    async def _resolve(
+        self, action: _Action, bytes_max: int, select: Selection | None, then: _Sequel | None = None
+    ) -> Resolution:
+        """``then`` is called after each chunk whose letters have been resolved."""
+        done = [await self._resolve_partition(one, action, bytes_max, select, then) for one in await self._cursors()]
         return Resolution(sum(one.resolved for one in done), sum(one.remaining for one in done))
 
     async def _resolve_partition(
-        self, cursors: LetterCursors, action: _Action, bytes_max: int, select: Selection | None
+        self, cursors: LetterCursors, action: _Action, bytes_max: int, select: Selection | None, then: _Sequel | None
     ) -> Resolution:
         """Start again if another operation commits first, because this one may have acted on its chunk already."""
         first = cursors.first
@@ -351,6 +356,8 @@ class DeadLetters:
                     resolved += count
                     self._resolved += count
                     remaining += len(chosen) - count
+                    if count and then is not None:
+                        await then()
             except CorgiError as error:
                 if error.code != "checkpoint-moved":
                     raise
@@ -428,8 +435,7 @@ class DeadLetters:
             copied = [letter for letter in chunk if letter.offset not in left]
             known = [one for one in copied if one.offset in stored or (is_same_topic and not one.unverified)]
             places = [(number_in(one, letters.PARTITION), number_in(one, letters.OFFSET)) for one in known]
-            valid = [place for place in places if 0 <= place[0] < route.partitions and place[1] >= 0]
-            await note_continued(self._shell, route, self._group, valid)
+            copies.originals = [place for place in places if 0 <= place[0] < route.partitions and place[1] >= 0]
         return remaining
 
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:

@@ -9,7 +9,7 @@ The originals' traces then say that they are continued.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import batched, groupby
 from operator import itemgetter
@@ -48,6 +48,7 @@ class LetterCopies:
         self._is_retry = is_retry
         others = [other for other in topic.settings.settling_groups if other != group]
         self.settled_for = tuple(others) if is_retry else None  # they have had the originals
+        self.originals: list[tuple[int, int]] = []  # the partitions and offsets of the latest copies' jobs
 
     def token_of(self, message: Message[bytes]) -> bytes | None:
         """Return the token of the job that a copy of this message continues, if any."""
@@ -103,20 +104,15 @@ class LetterCopies:
             if error.code != "unknown-topic":  # without a results topic, a job has no state
                 raise
 
-
-async def note_continued(shell: Shell, route: TopicRoute, group: str, places: Iterable[tuple[int, int]]) -> None:
-    """Add to the traces of dead jobs that copies continue them. A failure is ignored, as for every such note."""
-
-    async def note(partition: int, offsets: Sequence[int]) -> None:
-        notes = tuple([FailedAttempt(offset, 0, _COPIED, CONTINUED) for offset in offsets])
-        by = shell.process_name[:NAME_CHARACTERS_MAX]
-        request = RecordTrace(shell.token(), group, by, route.topic, partition, notes)
-        with bookkeeping(), suppress(CorgiError):
-            await ask_for(shell, request, RecordTraceReply, group=int(route.groups[partition]))
-
-    for partition, some in groupby(sorted(places), itemgetter(0)):
-        for offsets in batched([offset for _, offset in some], FAILURES_MAX, strict=False):
-            await note(partition, offsets)
+    async def note_continued(self, route: TopicRoute) -> None:
+        """Add to the traces of ``originals`` that copies continue them. A failure is ignored, as for every note."""
+        by = self._shell.process_name[:NAME_CHARACTERS_MAX]
+        for partition, places in groupby(sorted(self.originals), itemgetter(0)):
+            notes = [FailedAttempt(offset, 0, _COPIED, CONTINUED) for _, offset in places]
+            for some in batched(notes, FAILURES_MAX, strict=False):
+                request = RecordTrace(self._shell.token(), self._group, by, route.topic, partition, some)
+                with bookkeeping(), suppress(CorgiError):
+                    await ask_for(self._shell, request, RecordTraceReply, group=int(route.groups[partition]))
 
 
 def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
