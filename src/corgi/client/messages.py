@@ -131,3 +131,9 @@ class NodeDescription(msgspec.Struct, frozen=True):
     port: int
     label: str
     connected: bool
+
+
+def size_of(message: Message[bytes]) -> int:
+    """Return what a message counts for in a page."""
+    headers = sum([len(name) + len(value or b"") for name, value in message.headers])
+    return len(message.key or b"") + len(message.value or b"") + headers

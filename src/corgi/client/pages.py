@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.client.messages import Message
 
 T = TypeVar("T")
 PAGE_BYTES = 4 * MIB  # of the messages, results and errors in a page, unless its only item is larger
@@ -76,12 +75,6 @@ class PageBudget:
             else:
                 self._used += load.size
                 return count, result
-
-
-def size_of(message: Message[Any]) -> int:
-    """Return what a message counts for in a page."""
-    headers = sum([len(name) + len(value or b"") for name, value in message.headers])
-    return len(message.key or b"") + len(message.value or b"") + headers
 
 
 def cursor_of(*numbers: int) -> str:

@@ -11,7 +11,8 @@ from typing import Generic, TypeVar
 from msgspec.structs import replace
 
 from corgi.client.core.routing import TopicRoute
-from corgi.client.pages import Load, Page, PageBudget, bad_cursor, cursor_of, numbers_in, size_of
+from corgi.client.messages import size_of
+from corgi.client.pages import Load, Page, PageBudget, bad_cursor, cursor_of, numbers_in
 from corgi.client.trace.finder import Finder, Hit, ask_leader, parse_cursor
 from corgi.client.trace.search import PARTITIONS_AT_ONCE
 from corgi.client.trace.traces import Traces, traced_message

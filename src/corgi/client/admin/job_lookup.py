@@ -11,7 +11,8 @@ from typing import Literal, NamedTuple, TypeVar
 from corgi.base.errors import CorgiError
 from corgi.client.admin.job_search import TASK_ID, task_header
 from corgi.client.admin.jobs import Job, Jobs, delayed_job, parse_job_id
-from corgi.client.pages import PAGE_BYTES, Load, Page, size_of
+from corgi.client.messages import size_of
+from corgi.client.pages import PAGE_BYTES, Load, Page
 from corgi.client.results.ids import is_submitted, named
 from corgi.client.results.names import find_name
 from corgi.client.trace.finder import Hit

@@ -27,8 +27,8 @@ from corgi.client.admin.unknown_groups import check_group, check_own_timer
 from corgi.client.arguments import as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
-from corgi.client.messages import Message
-from corgi.client.pages import Load, Page, PageBudget, cursor_of, numbers_in, size_of
+from corgi.client.messages import Message, size_of
+from corgi.client.pages import Load, Page, PageBudget, cursor_of, numbers_in
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
 from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address

@@ -16,8 +16,8 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
-from corgi.client.messages import Message
-from corgi.client.pages import Load, size_of
+from corgi.client.messages import Message, size_of
+from corgi.client.pages import Load
 from corgi.client.transport.requests import ask_for_payload
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Fetch, FetchReply, WireMessage

@@ -9,7 +9,7 @@ from corgi._internal import JobQueue, Matches, is_job_id, is_stored_id, matches_
 from corgi.base.job_results import GROUP_DEFAULT, source_of
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.console.formats import url
-from corgi.gateway.console.pages.apps import app_of
+from corgi.gateway.console.functions import app_of
 from corgi.gateway.console.pages.topics import consumers_of
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, page
 
