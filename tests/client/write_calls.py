@@ -419,6 +419,7 @@ FORMS = {
 # The public methods that store nothing, or whose writes the client repeats without reporting an error.
 NOT_WRITES = """
 App.client App.run Function.submit_in AsyncFunction.submit_in PlainFunction.submit_in
+Function.jobs AsyncFunction.jobs PlainFunction.jobs
 Context.call Context.call_all Context.race Context.sleep Context.step Context.wait_for
 Context.continue_as_new Context.patched Context.sleep_until Saga.call Saga.step
 Corgi.answer Corgi.batch Corgi.close Corgi.dead_letters Corgi.events Corgi.flush Corgi.get Corgi.health Corgi.history

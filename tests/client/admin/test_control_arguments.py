@@ -70,12 +70,15 @@ def controls(mq, topic):
     job = {"id": f"{topic}/0@0", **G}
     queues = {"topic": topic, **G}
     keys = {"key": ("", b"x", None, "\ud800")}
+    any_key = {"key": (*keys["key"], "x" * 100_000)}
+    optional = {"state": (None,), "after": (None,)}
     limits = dict.fromkeys(("concurrency", "rate", "key_concurrency", "key_rate"), None)
     return [
         (mq.jobs.cancel, job, {}),
         (mq.jobs.run_now, job, {}),
         (mq.jobs.run_all_now, {**queues, "state": None}, {"state": (None,)}),
-        (mq.jobs.list, {**queues, "state": "ready", "after": None, "limit": 1}, {"after": (None,)}),
+        (mq.jobs.list, {**queues, "state": "ready", "after": None, "limit": 1}, optional),
+        (mq.jobs.list, {**queues, "state": "dead", "key": "b", "after": None}, optional | any_key),
         (mq.queues.pause, {**queues, "key": "b"}, keys),
         (mq.queues.resume, {**queues, "key": "b"}, keys),
         (mq.queues.purge, {**queues, "key": "b", "until": 1}, {**keys, "until": (0, None)}),

@@ -142,7 +142,7 @@ def lines_executed(call):
     return count
 
 
-@pytest.mark.parametrize("arguments", [{"state": "dead"}, {"after": "x"}, {"after": "1"}, {"limit": 0}, {"group": ""}])
+@pytest.mark.parametrize("arguments", [{"state": "gone"}, {"after": "x"}, {"after": "1"}, {"limit": 0}, {"group": ""}])
 async def test_invalid_listing_is_refused(mq, name, arguments):
     await topic_with(mq, name, ("a", b"job"))
     with pytest.raises(corgi.CorgiError) as raised:

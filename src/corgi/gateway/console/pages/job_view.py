@@ -55,7 +55,7 @@ async def view_of(visit: Visit, id_: str) -> JobView:
     snapshot = await await_snapshot(visit.mq.job(id_)) if is_job_id(id_) else None
     if snapshot is not None and "~name=" in id_ and snapshot.status.state != "unknown":
         snapshot = snapshot._replace(id=await located_id(visit.mq, id_))  # an action must not reach a later holder
-    stored = None
+    stored, results_group = None, ""
     try:
         described = await visit.mq.topics.describe(topic)
         results_group = ParsedSettings.of(described.config).results_group
