@@ -153,8 +153,15 @@ def _compare_outcomes(state, outcomes):
             continue
         actual = outcomes.get(number, "nothing")
         allowed = caller.endings or ["nothing"]
-        if actual != allowed[0]:
+        if actual != allowed[0] and not (actual == "result_expired" and _may_be_unconfirmed(state, number, allowed[0])):
             raise Mismatch(f"a caller is told {actual} instead of {allowed[0]}", number)
+
+
+def _may_be_unconfirmed(state, number, ending):
+    """Return whether an ending may be that of another job with the same offset, as far as the caller can prove."""
+    job = state.job(number)
+    may_be_deleted = job and (job.deleted or state.has("cleanup"))
+    return state.reuses_offsets and state.callers[number].has_only_id and may_be_deleted and ending in _WITHOUT_TOKEN
 
 
 def _compare_status(state, number, status):
@@ -179,8 +186,7 @@ def _compare_status(state, number, status):
         allowed.append("succeeded")  # the manual's exception for an unfinished copy of its dead letter
     if allowed == ["deleted"]:  # the new topic can be recognised only by a stored message at the job's offset
         allowed.append("result_expired")
-    may_be_deleted = job and (job.deleted or state.has("cleanup"))
-    if state.reuses_offsets and caller.has_only_id and may_be_deleted and allowed[0] in _WITHOUT_TOKEN:
+    if _may_be_unconfirmed(state, number, allowed[0]):
         allowed.append("result_expired")
     if job is None and caller.endings[:1] == ["cancelled"]:  # it may become "deleted", but a timer's history remains
         allowed = [*allowed, "cancelled"]
