@@ -188,8 +188,8 @@ async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
             expected, found = await kafka_rows(kafka.servers, name, 1), await rows(mq, name)
             assert found == await kafka_rows(broker.kafka_servers, name, 1)
             assert [row[1] for row in found] == await asyncio.to_thread(read_to_the_end, broker.kafka_servers, name)
-            if name == "x.compact":  # the source may have compacted more since
-                assert set(expected) <= set(found)
+            if name == "x.compact":  # each side compacts in its own time
+                assert {row[3]: row for row in found} == {row[3]: row for row in expected}
             else:
                 assert found == expected
         assert (await mq.topics.describe("x.plain")).config["retention_ms"] == "360000000"

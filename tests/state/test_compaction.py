@@ -25,6 +25,7 @@ from corgi.core.state.compaction import (
     survivors,
 )
 from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.index import Cleaned
 from corgi.core.state.machine import Machine, Outcome
 from corgi.core.state.snapshot import Capture
 from corgi.core.state.snapshot_restore import Restorer
@@ -205,18 +206,18 @@ def test_tombstone_is_removed_after_its_retention() -> None:
     assert world.plan().horizon == 0
     assert world.compact(world.plan()).error == errors.OK
     assert world.read() == [(1, "b", "1"), (2, "a", None), (3, "head", "x")]
-    assert world.log.cleaned == (1, 3, 3, 5_000)
+    assert world.log.cleaned == Cleaned(1, 3, 3, 5_000)
     world.time_ms = 5_999
     early = world.plan(horizon=3)
     assert world.compact(early).error == errors.INVALID_ARGUMENT
     assert world.plan().horizon == 0
     assert world.compact(world.plan()).error == errors.OK
-    assert world.log.cleaned == (2, 3, 3, 5_000), "an intermediate pass does not postpone it"
+    assert world.log.cleaned == Cleaned(2, 3, 3, 5_000), "an intermediate pass does not postpone it"
     world.time_ms = 6_000
     assert world.plan().horizon == 3
     assert world.compact(world.plan()).error == errors.OK
     assert world.read() == [(1, "b", "1"), (3, "head", "x")]
-    assert world.log.cleaned == (3, 3, 0, 0)
+    assert world.log.cleaned == Cleaned(3, 3, 0, 0)
 
 
 def test_a_later_tombstone_has_a_time_of_its_own() -> None:
@@ -226,11 +227,11 @@ def test_a_later_tombstone_has_a_time_of_its_own() -> None:
     world.put(("head", "x"))
     world.time_ms = 100
     assert world.compact(world.plan(to=1)).error == errors.OK
-    assert world.log.cleaned == (1, 1, 1, 100)
+    assert world.log.cleaned == Cleaned(1, 1, 1, 100)
     world.time_ms = 1_200
     assert world.compact(world.plan()).error == errors.OK
     assert [key for _, key, _ in world.read()] == ["b", "head"]
-    assert world.log.cleaned == (2, 2, 2, 1_200)
+    assert world.log.cleaned == Cleaned(2, 2, 2, 1_200)
 
 
 def test_a_command_that_comes_too_late_changes_nothing() -> None:

@@ -12,7 +12,7 @@ from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.delays import schedule
-from corgi.broker.topics import compaction
+from corgi.broker.topics import compaction_plan
 from corgi.wire import delay_messages as d
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.messages import AlterTopic, Metadata, Produce
@@ -179,7 +179,7 @@ def test_long_timers_are_compacted_out_of_their_batches(monkeypatch: Any) -> Non
         world.later(b"%d" % number, 3_600_000, value=b"%d" % number)
     for number in range(0, 20, 2):
         world.cancel(b"%d" % number)
-    monkeypatch.setattr(compaction, "TIMERS_BYTES_MIN", 1)
+    monkeypatch.setattr(compaction_plan, "TIMERS_BYTES_MIN", 1)
     world.run(30.0)
     for member, node in world.nodes.items():
         machine = node.groups[GROUP].machine
@@ -212,7 +212,7 @@ def test_the_batch_keeps_what_its_producer_set() -> None:
 
 
 def test_compaction_keeps_a_batch_until_its_last_message_is_published(monkeypatch: Any) -> None:
-    monkeypatch.setattr(compaction, "TIMERS_BYTES_MIN", 1)
+    monkeypatch.setattr(compaction_plan, "TIMERS_BYTES_MIN", 1)
     world = DelayCluster()
     assert world.reply_to(AlterTopic("t", 0, {"delays": "true"})).error == 0
     batch = encode_batch([(b"key", b"%d" % number, [("corgi-delay-ms", b"90000")], 5) for number in range(3)])

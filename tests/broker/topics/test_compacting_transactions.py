@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from corgi.base import errors
+from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch, sign
@@ -72,6 +72,24 @@ def test_level_4_keeps_the_progress_of_partitions_without_transactions() -> None
     part.compact()
     part.raise_level(4)
     assert part.log.cleaned == Cleaned(1, Offset(2))
+
+
+def test_passes_from_before_tombstones_were_checked_are_remembered() -> None:
+    part = Partition(level=levels.CHECKED_TOMBSTONES - 1)
+    for value in (b"1", b"2", b"3"):
+        part.put((b"k", value))
+    part.compact()
+    assert len(part.log.cleaned.stored_fields()) == 4, "as the previous release reads it"
+    part.raise_level(levels.CHECKED_TOMBSTONES)
+    part.put((b"k", b"4"))
+    part.compact()
+    assert part.log.cleaned.to == 3
+    restorer, twin = Restorer(part.group.id, 1), Machine(part.group.id, 1)
+    for kind, pieces in Capture(part.group.machine).sections():
+        restorer.take(kind, memoryview(b"".join(pieces)))
+    restorer.finish()
+    restorer.adopt_into(twin)
+    assert twin.partitions[part.topic, 0].cleaned.was_unchecked
 
 
 def test_level_4_refuses_the_rest_of_a_running_pass() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 import corgi
 from corgi.base.limits import MIB
-from corgi.broker.topics import compaction
+from corgi.broker.topics import compaction_plan
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=1, groups=1)]
 
@@ -16,7 +16,7 @@ DEFAULT_WAIT_S = 30
 
 @pytest.fixture(autouse=True)
 def _short_default(monkeypatch):
-    monkeypatch.setattr(compaction, "COMPACTION_WAIT_MS", DEFAULT_WAIT_S * 1000)
+    monkeypatch.setattr(compaction_plan, "COMPACTION_WAIT_MS", DEFAULT_WAIT_S * 1000)
 
 
 async def table(cluster, **config):

@@ -14,7 +14,7 @@ from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Offset, Slot, TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node.node import Node
 from corgi.broker.storage.space_use import SpaceUse, use_of
-from corgi.broker.topics.compaction import due
+from corgi.broker.topics.compaction_plan import due
 from corgi.core.state.commands import encode_log_start
 from corgi.core.state.compaction import Compacted, NewestOffsets, encode_compacted
 from corgi.core.state.fingerprint import fingerprint

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from corgi import CorgiError
+from corgi.base import levels
 from corgi.base.partitioners import partition_of
 from corgi.broker.topics import administration
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -59,12 +59,12 @@ async def outcome(mq, name, key=KEY, **options):
 
 
 async def compact(mq, name):
-    """Let compaction drop the tombstones. It spares the last batch of each partition."""
+    """Let compaction drop the tombstones, and return the keys of those that stay. It spares each last batch."""
     for _ in range(4):
         for partition in range(PARTITIONS):
             await mq.publish(name, b"", key=key_in(partition), partition=partition)
         await asyncio.sleep(30)
-    assert all([message.value is not None async for message in mq.replay(name)])
+    return {message.key async for message in mq.replay(name) if message.value is None}
 
 
 def key_in(partition):
@@ -166,26 +166,44 @@ async def test_grown_table_has_old_values_new_values_and_deletions(mq, name, mon
     assert {key: await outcome(mq, name, key) for key in KEYS} == dict.fromkeys(KEYS, b"old") | changes
 
 
-async def test_dropped_tombstone_of_a_grown_table_restores_no_value(mq, name, monkeypatch):
+@CLUSTERS
+async def test_compaction_of_a_grown_table_restores_no_value_and_hides_none(mq, name, monkeypatch, layout):
+    replicas = {"replicas": 3} if layout == "a node lacks partitions" else {}
+    await mq.topics.create(name, kind="table", partitions=2, **replicas, **QUICK_COMPACTION)
+    await mq.publish_many(name, [(key, b"old") for key in KEYS])
+    await grow_like_an_earlier_release(mq, name, monkeypatch)
+    await mq.publish_many(name, [(key, None) for key in KEYS[:20]])
+    moved = {key for key in KEYS[:20] if partition_of(key, 2, "murmur2") != partition_of(key, PARTITIONS, "murmur2")}
+    assert await compact(mq, name) == moved
+    assert [await outcome(mq, name, key) for key in KEYS] == [None] * 20 + [b"old"] * 20
+
+
+async def test_key_of_another_partitioner_stays_deleted(mq, name):
+    await create(mq, name, **QUICK_COMPACTION)
+    for key in KEYS:
+        await put(mq, name, b"old", partition_of(key, PARTITIONS, "crc32"), key)
+    await asyncio.sleep(0.002)
+    await mq.publish_many(name, [(key, None) for key in KEYS])
+    assert await compact(mq, name) < set(KEYS), "a tombstone in its value's partition expires"
+    assert {await outcome(mq, name, key) for key in KEYS} == {None}
+
+
+async def test_value_whose_tombstone_an_earlier_release_may_have_dropped_is_ambiguous(mq, name, monkeypatch):
+    monkeypatch.setattr(levels, "CHECKED_TOMBSTONES", levels.NEWEST + 1)
     await mq.topics.create(name, kind="table", partitions=2, **QUICK_COMPACTION)
     await mq.publish_many(name, [(key, b"old") for key in KEYS])
     await grow_like_an_earlier_release(mq, name, monkeypatch)
     await mq.publish_many(name, [(key, None) for key in KEYS])
-    await compact(mq, name)
+    assert not await compact(mq, name)
     assert {await outcome(mq, name, key) for key in KEYS} == {None, "ambiguous-key"}
 
 
-@pytest.mark.known_issue("dropped-tombstone-uncovers-another-partition")
-async def test_key_stays_deleted_after_a_tombstone_in_another_partition_is_dropped(mq, name):
-    await create(mq, name, **QUICK_COMPACTION)
-    await put(mq, name, b"old", AWAY)
-    await put(mq, name, None, HOME)
-    assert await outcome(mq, name) is None
-    await asyncio.sleep(60)
-    for partition in range(PARTITIONS):
-        await mq.publish(name, b"", key=key_in(partition), partition=partition)
-    await asyncio.sleep(60)
-    expect(await outcome(mq, name), None)
+async def test_after_does_not_hide_news_in_another_partition(mq, name):
+    await create(mq, name)
+    seen = [await put(mq, name, b"seen", HOME) for _ in range(3)][-1]
+    await put(mq, name, b"missed", HOME)
+    await put(mq, name, b"newest", AWAY)
+    assert await outcome(mq, name, after=seen.offset) == "ambiguous-key"
 
 
 async def test_compacted_table_of_another_partitioner_stays_readable(mq, name):
@@ -194,5 +212,5 @@ async def test_compacted_table_of_another_partitioner_stays_readable(mq, name):
     for value, keys in ((b"old", KEYS), (None, KEYS[:10])):
         for key in keys:
             await mq.publish(name, value, key=key, partition=partition_of(key, PARTITIONS, "crc32"))
-    await compact(mq, name)
+    assert not await compact(mq, name)
     assert [await outcome(mq, name, key) for key in KEYS] == [None] * 10 + [b"old"] * 30

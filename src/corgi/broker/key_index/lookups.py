@@ -229,9 +229,10 @@ class KeyLookups(Service):
         if not places and lookup.damaged is not None:
             check_complete(lookup.damaged)
         offsets = {place.partition: place.last.offset for place in places}
-        without = [log for _, log in (lookup.home, *lookup.others) if log.partition not in offsets]
-        now_ms = self._host.wall_ms()
-        since_ms = max([tombstones_kept_since_ms(log, now_ms) for log in without], default=-1)
+        without = [hosted for hosted in (lookup.home, *lookup.others) if hosted.log.partition not in offsets]
+        now_ms, groups = self._host.wall_ms(), self._host.groups
+        times_ms = [tombstones_kept_since_ms(log, now_ms, groups[group].machine.level) for group, log in without]
+        since_ms = max(times_ms, default=-1)
         reply = LookUpKeyReply(OK, has_places=True, missing=tuple(table.missing.items()), tombstones_since_ms=since_ms)
         seen = lookup.message.seen
         return _Read(reply, places, seen is None or offsets != dict(seen))

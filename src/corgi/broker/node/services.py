@@ -43,6 +43,7 @@ from corgi.broker.key_index.first_values import FirstValues
 from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.key_index.service import KeyIndexes
+from corgi.broker.key_index.shadowed import find_shadowed, shadow_query
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.membership.requests import MembershipRequests
 from corgi.broker.messages.fetch import Fetches
@@ -210,7 +211,10 @@ class Services:
         self.users = Users(node, node.send, partial(_votes, node))
         self._claims = ClaimTable(node)
         self._idleness = IdlenessReader(node)
-        self.answers = Answers(node, node.send, (*KINDS, self._claims.kind, self._idleness.kind, waiting_query(node)))
+        shadows = shadow_query(lambda: self.key_indexes)
+        self.answers = Answers(
+            node, node.send, (*KINDS, self._claims.kind, self._idleness.kind, shadows, waiting_query(node))
+        )
         self.queries = Queries(node, node.send, self.answers)
         self.misplaced_keys = MisplacedKeyLog(node)
         self.topic_sizes = TopicSizes(node, self.queries)
@@ -220,6 +224,7 @@ class Services:
         self.administration = Administration(node, self.queries, self.sleeps, node.options.memory_groups)
         self.compaction = Compaction(node, node.values.read)
         self.compaction.is_full = self.topic_sizes.is_full
+        self.compaction.find_shadowed = partial(find_shadowed, self.queries, shadows)
         self.kept_jobs = KeptJobs()
         self.reclaiming = Reclaiming(node, self.sleeps, node.values.read, self.kept_jobs)
         self.chunking = Chunking(

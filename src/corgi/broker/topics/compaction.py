@@ -2,9 +2,10 @@
 
 A pass over one partition has four steps:
 1. It starts when enough of the partition is new since the last pass, when the new part has waited too long
-   (``_has_waited``), or when tombstones or markers have expired.
+   (``compaction_plan``), or when tombstones or markers have expired.
 2. It reads the new part and notes each key's newest offset, up to the compaction lag, the last stable offset or
-   the memory limit.
+   the memory limit. Before that, it checks the expired tombstones of a table with several partitions
+   (``tombstone_check``).
 3. It reads everything up to that point and proposes replacements, one command at a time.
 4. Its last command records how far the pass went.
 A pass is abandoned if the leader changes, another node has compacted, or a value cannot be read. What it has applied
@@ -20,19 +21,18 @@ processes at most STEP_BYTES per event loop iteration.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
-from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Offset, Slot, TopicId
-from corgi.base.levels import Level
+from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Elapsed, Offset, Slot, TopicId
 from corgi.base.limits import KIB
-from corgi.base.setting_values import integer
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.delivery.committed import readable_end
+from corgi.broker.topics.compaction_plan import Work, due, due_at_once, has_waited
+from corgi.broker.topics.tombstone_check import TombstoneCheck
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.chunk_rewrites import ChunkRewrite
 from corgi.core.state.compaction import (
@@ -43,46 +43,37 @@ from corgi.core.state.compaction import (
     NewestOffsets,
     PendingTimers,
     encode_compacted,
-    horizon_due,
     outcomes,
     survivors,
 )
 from corgi.core.state.index import Entry, PartitionLog
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timeline import UNKNOWN, Timeline
+from corgi.core.state.topics import Topic
 
 PARTITIONS_PER_LOOK = 200
 STEP_BYTES = 48 * KIB  # about a millisecond of work with small records
 STEP_BATCHES = 200
-TIMERS_BYTES_MIN = 256 * KIB  # of new timers before a pass; each may keep a whole value on disk
 TIMER_BYTES = KIB  # the budget charged per timer batch, which is small but takes as long as a larger one
 TIMERS_CHANGED_MAX = 128  # per command, because due timers wait while it is applied
 SUBMIT_TIMEOUT_S = 10.0
 REST_S = 5.0  # the pause after an abandoned pass
+UNCHECKED_S = 10.0  # how long expired tombstones wait after another partition could not answer
 VALUE_S = 60.0  # the timeout for reading a value, which may have to come from a peer
-KAFKA_SEGMENT_MS = "segment.ms"
-COMPACTION_WAIT_MS = 7 * 24 * 3600 * 1000  # its default
 COMPACTION = "compaction"  # the name of a partition's scope
 
-
-class Work(NamedTuple):
-    """The plan of a pass: compact below ``to``, and drop the tombstones below ``horizon``.
-
-    The keys between ``to`` and ``noted_to`` supersede earlier records too, although their batch stays as it is.
-    """
-
-    to: Offset
-    horizon: Offset
-    dirty_bytes: int
-    noted_to: Offset = Offset(0)
+FindShadowed = Callable[[Topic, int, Sequence[bytes], Callable[[set[bytes] | None], None]], None]
 
 
 class _Pass:
-    """The state of a pass. ``position`` is the next offset to read; ``noting`` is true during step 2."""
+    """The state of a pass. ``position`` is the next offset to read; ``noting`` is true during step 2.
+
+    ``checked_to`` is how far ``tombstones`` has read.
+    """
 
     __slots__ = (
         "before",
         "changes",
+        "checked_to",
         "entries",
         "group",
         "left",
@@ -96,6 +87,7 @@ class _Pass:
         "size",
         "slot",
         "submitted",
+        "tombstones",
         "value",
         "waiting",
         "waiting_until",
@@ -121,6 +113,8 @@ class _Pass:
         self.waiting_until = 0.0
         self.submitted = False
         self.rewrite: ChunkRewrite | None = None  # of the chunk at ``position``, in step 3
+        self.tombstones: TombstoneCheck | None = None
+        self.checked_to = log.start
         self.slot = Slot(0)
         self.value: Buffer = b""
 
@@ -133,6 +127,8 @@ class Compaction(Service):
         self._read = read
         self.is_chunked: Callable[[PartitionLog], bool] = lambda _log: False
         self.is_full: Callable[[TopicId], bool] = lambda _topic: False
+        self.find_shadowed: FindShadowed | None = None
+        self._unchecked_until: dict[PartitionLog, float] = {}
         self._pass: _Pass | None = None
         self._noted: dict[PartitionLog, Offset] = {}  # the ``noted_to`` of the latest pass that has one
         self.has_steps = False  # ``step`` may have something to do
@@ -186,6 +182,7 @@ class Compaction(Service):
     def discard(self) -> None:
         self._pass = self._retired = None
         self._noted.clear()
+        self._unchecked_until.clear()
         self._round = iter(())
 
     def _find_work(self, now: float) -> None:
@@ -208,6 +205,7 @@ class Compaction(Service):
         self.look_at = now + self._host.options.compaction_interval_s
         self._round = self._partitions()
         self._noted = {log: offset for log, offset in self._noted.items() if log.open}
+        self._unchecked_until = {log: until for log, until in self._unchecked_until.items() if until > now}
 
     def _plan(self, group: PaxosGroup, log: PartitionLog, now_ms: int) -> _Pass | None:
         host, machine = self._host, group.machine
@@ -215,11 +213,24 @@ class Compaction(Service):
             return None
         bytes_min = host.options.compaction_bytes_min
         elapsed_ms = host.elapsed_ms(group.id)
+        if log in self._unchecked_until:
+            elapsed_ms = Elapsed(0)  # so that no tombstone has expired
         work = due(log, now_ms, elapsed_ms, bytes_min, machine.timeline, machine.level)
         noted = self._noted.get(log, Offset(0))
-        if self.is_full(log.topic) or _has_waited(log, noted, now_ms, machine.timeline, bytes_min):
-            work = _due_at_once(log, now_ms, machine.timeline, work, noted)
-        return None if work is None else _Pass(group, log, work, host.options.compaction_keys_bytes_max)
+        if self.is_full(log.topic) or has_waited(log, noted, now_ms, machine.timeline, bytes_min):
+            work = due_at_once(log, now_ms, machine.timeline, work, noted)
+        if work is None:
+            return None
+        found = _Pass(group, log, work, host.options.compaction_keys_bytes_max)
+        is_checked = machine.level >= levels.CHECKED_TOMBSTONES  # Until level 11: other nodes cannot answer.
+        if work.horizon and log.topic >= FIRST_USER_TOPIC and is_checked and self.find_shadowed is not None:
+            topic = host.meta.topics.by_id.get(log.topic)
+            if topic is None:
+                return None
+            if topic.partitions > 1:
+                find = partial(self.find_shadowed, topic, log.partition)
+                found.tombstones = TombstoneCheck(find, host.options.compaction_keys_bytes_max)
+        return found
 
     def _partitions(self) -> Iterator[tuple[PaxosGroup, PartitionLog]]:
         for group in self._watch.select(lambda group: group.replica.leading and _compactable(group)):
@@ -234,6 +245,8 @@ class Compaction(Service):
         if not log.open or log.cleaned.commands != found.before:
             self._abandon()
             return 0
+        if found.tombstones is not None and (found.checked_to < found.work.horizon or found.tombstones.has_unchecked):
+            return self._check_tombstones(found, found.tombstones)
         if found.rewrite is not None:
             return self._in_chunk(found, found.rewrite)
         i = log.find(found.position)
@@ -265,6 +278,33 @@ class Compaction(Service):
             self._visited(found, entry, rest, changed=rest is not batch or entry.base_offset >= found.moved_from)
         return entry.length
 
+    def _check_tombstones(self, found: _Pass, tombstones: TombstoneCheck) -> int:
+        """Note the next batch's expired tombstones and return its size, or have the noted ones checked."""
+        log = found.log
+
+        def checked(is_known: bool) -> None:
+            found.submitted = False
+            if not is_known and found is self._pass:
+                self._unchecked_until[log] = self._host.clock.now() + UNCHECKED_S
+                self._end()
+
+        if tombstones.is_portion_full or found.checked_to >= found.work.horizon:
+            found.submitted = True
+            tombstones.check(checked)
+            return 0
+        i = log.find(found.checked_to)
+        if i == log.count:
+            found.checked_to = found.work.horizon
+            return 0
+        value = self._value(found, log.entry(i).slot)
+        if value is None:
+            return 0
+        entry = log.entry(i).batch(value, found.checked_to)
+        if entry.base_offset < found.work.horizon:
+            tombstones.add(entry.data(value))
+        found.checked_to = entry.end_offset
+        return entry.length
+
     def _in_chunk(self, found: _Pass, rewrite: ChunkRewrite) -> int:
         """Compact the next batch of a chunk, and return its size."""
         entry, batch = rewrite.batch, rewrite.data
@@ -284,8 +324,9 @@ class Compaction(Service):
         """Return the batch itself, a smaller one, or None."""
         transactions = outcomes(found.log, found.group.machine.level)
         rest = survivors(
-            batch, entry.base_offset, found.newest, found.work.horizon, transactions, after_opaque=found.opaque
-        )
+            batch, entry.base_offset, found.newest, found.work.horizon, transactions, after_opaque=found.opaque,
+            shadowed=() if found.tombstones is None else found.tombstones,
+        )  # fmt: skip
         found.left |= rest.tombstones
         found.opaque |= rest.opaque
         self._host.count("compacted_records", rest.records)
@@ -387,93 +428,3 @@ def _compactable(group: PaxosGroup) -> list[PartitionLog]:
     """Return the partitions for which a pass can become due without a further command."""
     logs = group.machine.partitions.values()
     return [log for log in logs if log.count > 1 and log.settings.compacted]
-
-
-def due(
-    log: PartitionLog,
-    now_ms: int,
-    elapsed_ms: int,
-    bytes_min: int,
-    timeline: Timeline = UNKNOWN,
-    level: Level = levels.NEWEST,
-) -> Work | None:
-    """Return the pass that a partition needs, or None. Lags count by the date, and tombstones by elapsed time."""
-    if not log.open or log.count < 2 or not log.settings.compacted:
-        return None
-    if log.topic < FIRST_USER_TOPIC:
-        if log.topic != DELAY:
-            return None
-        bytes_min = min(bytes_min, TIMERS_BYTES_MIN)
-    cleaned = log.cleaned
-    until = min(_last_readable(log), _first_young(log, now_ms, timeline))
-    first = log.find(cleaned.to)
-    horizon = horizon_due(log, elapsed_ms, level)
-    if until < first or (until == first and not horizon):
-        return None
-    to = max(cleaned.to, log.entry(until).base_offset)
-    dirty_bytes = log.bytes_from(first, until)
-    ratio = log.settings.min_cleanable_dirty_ratio
-    worthwhile = dirty_bytes >= max(bytes_min, ratio * (dirty_bytes + log.bytes_from(0, first)))
-    overdue_ms = now_ms - log.settings.max_compaction_lag_ms
-    overdue = overdue_ms >= 0 and (
-        log.find_since(overdue_ms + 1, now_ms, timeline) > first or log.first_timestamp(first) <= overdue_ms
-    )
-    if not (horizon or worthwhile or overdue):
-        return None
-    return Work(Offset(to), horizon, dirty_bytes)
-
-
-def _has_waited(log: PartitionLog, noted: Offset, now_ms: int, timeline: Timeline, bytes_min: int) -> bool:
-    """Return whether a record that no pass has read was stored too long ago, whatever its own timestamp says.
-
-    The limit is Kafka's `segment.ms`. A large partition that has not reached its dirty ratio waits at least for that
-    key's default, because a pass reads all of it.
-    """
-    first = log.find(max(log.cleaned.to, noted))
-    if log.topic < FIRST_USER_TOPIC or first >= log.count:
-        return False
-    settings = log.settings
-    wait_ms = max(1, integer(log.config.get(KAFKA_SEGMENT_MS, "")) or COMPACTION_WAIT_MS)
-    slot = log.entry(first).slot
-    if slot < timeline.since(now_ms - min(settings.max_compaction_lag_ms, max(wait_ms, COMPACTION_WAIT_MS))):
-        return True
-    if slot >= timeline.since(now_ms - wait_ms):
-        return False
-    return log.bytes < bytes_min or dirty_ratio(log) >= settings.min_cleanable_dirty_ratio
-
-
-def _due_at_once(log: PartitionLog, now_ms: int, timeline: Timeline, usual: Work | None, noted: Offset) -> Work | None:
-    """Return the pass for a partition that may get no further messages. An earlier one has read the keys to ``noted``.
-
-    It waits neither for the dirty ratio, nor for a batch after the last one.
-    """
-    if not log.open or not log.settings.compacted:
-        return usual
-    young = _first_young(log, now_ms, timeline)
-    until = min(_last_readable(log), young)
-    first = log.find(log.cleaned.to)
-    if until < max(first, 1):
-        return usual
-    last = log.entry(until)
-    noted_to = last.end_offset if until < young else last.base_offset
-    if usual is None and until == first and noted_to <= max(noted, last.base_offset):
-        return None
-    horizon = Offset(0) if usual is None else usual.horizon
-    return Work(max(log.cleaned.to, last.base_offset), horizon, log.bytes_from(first, until), noted_to)
-
-
-def _last_readable(log: PartitionLog) -> int:
-    """Return the index of the last batch that a read-committed reader can see. It stays, to take them to the end."""
-    return log.find(readable_end(log, committed=True)) - 1
-
-
-def _first_young(log: PartitionLog, now_ms: int, timeline: Timeline) -> int:
-    """Return the index of the first batch that ``min_compaction_lag_ms`` protects, or else ``count``."""
-    lag_ms = log.settings.min_compaction_lag_ms
-    return log.find_since(now_ms - lag_ms + 1, now_ms, timeline) if lag_ms else log.count
-
-
-def dirty_ratio(log: PartitionLog) -> float:
-    """Return the share of a partition's bytes that compaction has not seen."""
-    size = log.bytes
-    return log.bytes_from(log.find(log.cleaned.to), log.count) / size if size else 0.0

@@ -43,7 +43,11 @@ def newest_place(places: Sequence[KeyPlace], after: int, tombstones_since_ms: in
     has_moved = any(other.last.offset == after for other in others)
     if has_moved and last.offset == after:
         raise _ambiguous_offset(after)
-    return newest if has_moved or last.offset > after else None
+    if has_moved or last.offset > after:
+        return newest
+    if last.offset != after and any(other.last.offset > after for other in others):  # it may be either's
+        raise _ambiguous_offset(after)
+    return None
 
 
 def merged_history(histories: Sequence[Sequence[Message[bytes]]], after: int) -> list[Message[bytes]]:

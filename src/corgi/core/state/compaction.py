@@ -19,7 +19,7 @@ without an older record of its key. An aborted range is known for exactly as lon
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -222,10 +222,10 @@ def _after(cleaned: Cleaned, elapsed_ms: int, done_to: Offset, horizon: Offset, 
     if not done_to:
         return cleaned._replace(commands=commands)
     if not left:
-        return Cleaned(commands, done_to)
+        return Cleaned(commands, done_to, was_unchecked=cleaned.was_unchecked)
     if cleaned.horizon and cleaned.horizon != horizon:
         return cleaned._replace(commands=commands, to=done_to)  # keep the pending horizon; do not postpone it
-    return Cleaned(commands, done_to, done_to, elapsed_ms)
+    return Cleaned(commands, done_to, done_to, elapsed_ms, cleaned.was_unchecked)
 
 
 def outcomes(log: PartitionLog, level: Level) -> PartitionTransactions | None:
@@ -243,6 +243,14 @@ def restart_incomplete(state: GroupState) -> None:
         if log.topic >= FIRST_USER_TOPIC and not log.settings.queues and _may_be_incomplete(log):
             state.touch(log)
             log.cleaned = Cleaned(log.cleaned.commands + 1)
+
+
+def note_unchecked(state: GroupState) -> None:
+    """Record which tables have been compacted, on reaching levels.CHECKED_TOMBSTONES. A running pass is refused."""
+    for log in state.partitions.values():
+        if log.topic >= FIRST_USER_TOPIC and log.cleaned.to and not log.settings.queues:
+            state.touch(log)
+            log.cleaned = log.cleaned._replace(commands=log.cleaned.commands + 1, was_unchecked=True)
 
 
 def _may_be_incomplete(log: PartitionLog) -> bool:
@@ -348,10 +356,12 @@ def survivors(
     transactions: PartitionTransactions | None = None,
     *,
     after_opaque: bool = False,
+    shadowed: Container[bytes] = (),
 ) -> Survivors:
     """Compact a batch: keep only the newest committed record of each key, and no tombstone or marker below ``horizon``.
 
-    ``transactions`` is the result of ``outcomes``. With ``after_opaque``, tombstones do not expire.
+    ``transactions`` is the result of ``outcomes``. With ``after_opaque``, tombstones do not expire. Those of the
+    ``shadowed`` keys never do.
     """
     kind = _kind(batch, base_offset, transactions)
     if kind is _Kind.ABORTED or (kind is _Kind.MARKER and base_offset < horizon):
@@ -366,7 +376,9 @@ def survivors(
     tombstones = False
     for record in records:
         key, offset = record.key, record.offset + shift
-        keep = key is None or (newest.get(key) <= offset and (record.value is not None or offset >= kept_from))
+        keep = key is None or (
+            newest.get(key) <= offset and (record.value is not None or offset >= kept_from or key in shadowed)
+        )
         kept.append(keep or newest.has_parts(record))
         if keep and key is not None and record.value is None:
             tombstones = not after_opaque

@@ -19,6 +19,7 @@ from corgi.core.state.cursors import NO_RESET
 from corgi.core.state.dedup import DedupIds
 from corgi.core.state.ending_ranges import Chunk, EndingRanges
 from corgi.core.state.group_state import GroupState
+from corgi.core.state.index import Cleaned
 from corgi.core.state.nodes import View
 from corgi.core.state.schedules import Schedule
 from corgi.core.state.settled import PIECE, Settled
@@ -117,7 +118,7 @@ def _as_released(thing: object) -> object:
     if isinstance(thing, Schedule) and not (thing.generation or thing.phase or thing.origin):
         fields, owner = thing.stored_fields()[:-1], thing.owner
         return *fields, owner if owner is None or owner.subject else (owner.user, owner.version)
-    return thing.stored_fields() if isinstance(thing, Schedule) else thing
+    return thing.stored_fields() if isinstance(thing, Schedule | Cleaned) else thing
 
 
 def _field(name: str, value: object) -> object:

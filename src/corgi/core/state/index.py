@@ -136,12 +136,19 @@ class Cleaned(NamedTuple):
             records below it may have been removed.
         horizon: The tombstones below this offset have no older records of their keys. It is 0 if there are none.
         horizon_ms: The elapsed time at which that became true. The tombstones may be dropped some time later.
+        was_unchecked: A pass below ``levels.CHECKED_TOMBSTONES`` may have dropped a tombstone whose key another
+            partition holds.
     """
 
     commands: int = 0
     to: Offset = Offset(0)
     horizon: Offset = Offset(0)
     horizon_ms: int = 0
+    was_unchecked: bool = False
+
+    def stored_fields(self) -> tuple[int, ...]:
+        """Return the fields in the oldest form that holds them."""
+        return self[:] if self.was_unchecked else self[:-1]
 
 
 class FrozenLog(NamedTuple):

@@ -38,7 +38,7 @@ from corgi.core.state.commands import (
     decode_timers_guard,
     decode_topic_guard,
 )
-from corgi.core.state.compaction import restart_incomplete
+from corgi.core.state.compaction import note_unchecked, restart_incomplete
 from corgi.core.state.cursors import CursorKey
 from corgi.core.state.data_records import DataRecordKind, stage_record
 from corgi.core.state.group_state import GroupState
@@ -272,6 +272,8 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
         restart_incomplete(state)
     if state.level < levels.SPLIT_TIMERS <= wanted.level:
         state.timers.ask_for_split()
+    if state.level < levels.CHECKED_TOMBSTONES <= wanted.level:
+        note_unchecked(state)
     level_before = state.level
     state.level = max(state.level, Level(wanted.level))
     if level_before < levels.IDLE_GROUPS:

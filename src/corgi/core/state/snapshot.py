@@ -27,7 +27,7 @@ from corgi.core.state.consumer_groups import StoredGroup
 from corgi.core.state.cursors import NO_RESET, Cursor, CursorKey
 from corgi.core.state.dedup import CapturedIds
 from corgi.core.state.ending_ranges import EndingRanges
-from corgi.core.state.index import FrozenLog, MirrorState, PartitionLog
+from corgi.core.state.index import Cleaned, FrozenLog, MirrorState, PartitionLog
 from corgi.core.state.machine import Machine
 from corgi.core.state.nodes import Nodes, View
 from corgi.core.state.outcomes import Outcome
@@ -349,7 +349,7 @@ def _partition_sections(log: FrozenLog) -> Iterator[Section]:
     partition = PartitionSection(
         log.topic, log.partition, log.start, log.end, log.epoch, log.version, log.batch_bytes_max, log.batches,
         log.skip, log.config, list(log.epochs), list(log.epoch_starts), len(log.producers), len(log.blocks),
-        log.cleaned,
+        cast("Cleaned", log.cleaned.stored_fields()),
     )  # fmt: skip
     if log.mirror is not None:
         mirror = cast("MirrorState", log.mirror.stored())

@@ -24,7 +24,7 @@ from corgi.core.state.cursors import Cursor, CursorKey
 from corgi.core.state.dedup import DedupSection
 from corgi.core.state.ending_ranges import EndingRanges, chunk_of
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.index import Cleaned, FrozenLog
+from corgi.core.state.index import FrozenLog
 from corgi.core.state.machine import Machine
 from corgi.core.state.nodes import View
 from corgi.core.state.outcomes import AppendResult, Outcome, Window
@@ -245,8 +245,7 @@ class Restorer:
             LeaderEpoch(section.epoch),
             section.version, section.batch_bytes_max, section.batches, section.skip, section.config,
             [LeaderEpoch(epoch) for epoch in section.epochs], [Offset(start) for start in section.epoch_starts], [], [],
-            Cleaned(section.cleaned[0], Offset(section.cleaned[1]), Offset(section.cleaned[2]), section.cleaned[3]),
-            section.mirror, section.promoted_at,
+            section.cleaned, section.mirror, section.promoted_at,
         )  # fmt: skip
         self.partitions[frozen.topic, frozen.partition] = frozen
         self._wanted = [(frozen, section.producers, section.blocks)]

@@ -17,7 +17,7 @@ from corgi.base.ids import TopicId
 from corgi.base.queue_controls import Controls
 from corgi.core.state.cursors import NO_RESET, CursorKey
 from corgi.core.state.ending_ranges import Entry
-from corgi.core.state.index import MirrorState
+from corgi.core.state.index import Cleaned, MirrorState
 from corgi.core.state.partition_transactions import Aborted
 from corgi.core.state.settled import Try
 from corgi.core.state.settlement_records import SettledKey
@@ -103,7 +103,7 @@ class PartitionSection(msgspec.Struct, frozen=True, array_like=True):
     epoch_starts: list[int]
     producers: int
     blocks: int
-    cleaned: tuple[int, int, int, int] = (0, 0, 0, 0)  # see index.Cleaned
+    cleaned: Cleaned = Cleaned()  # written as ``stored_fields``
 
 
 class MirroredPartitionSection(PartitionSection, frozen=True, array_like=True):

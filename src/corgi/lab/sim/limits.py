@@ -68,9 +68,9 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.delays.schedule": {"WINDOW_TIMERS": (5, 8)},
     "broker.delays.batches": {"TOGETHER_BYTES_MAX": (100, 300)},
     "broker.service.steps": {"STEPS_PER_TURN": (1, 2)},
+    "broker.topics.compaction_plan": {"TIMERS_BYTES_MIN": (200, 2_000)},
     "broker.topics.compaction": {
         "STEP_BATCHES": (1, 5),
-        "TIMERS_BYTES_MIN": (200, 2_000),
         "TIMERS_CHANGED_MAX": (2, 8),
     },
     "broker.topics.reclaim_pass": {"WASTE_BYTES_MIN": (1, 200), "CHANGES_MAX": (1, 3), "COMMAND_BYTES": (100, 1_000)},

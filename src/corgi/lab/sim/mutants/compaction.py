@@ -7,7 +7,7 @@ from typing import Any
 
 from corgi.base.ids import Offset
 from corgi.broker.topics import compaction as driver
-from corgi.broker.topics import retention, time_lookups
+from corgi.broker.topics import compaction_plan, retention, time_lookups
 from corgi.core.state import compaction
 from corgi.core.state.partition_transactions import PartitionTransactions
 from corgi.lab.sim.mutants.mutant import Mutant
@@ -41,7 +41,7 @@ def keep_aborted_ranges() -> Patch:
 
 
 def pass_open_transactions() -> Patch:
-    return driver, "readable_end", lambda log, **_: log.end
+    return compaction_plan, "readable_end", lambda log, **_: log.end
 
 
 def skip_transactions() -> Patch:
@@ -49,7 +49,7 @@ def skip_transactions() -> Patch:
 
 
 def keep_tombstones() -> Patch:
-    return driver, "horizon_due", lambda *_: Offset(0)
+    return compaction_plan, "horizon_due", lambda *_: Offset(0)
 
 
 def search_one_batch() -> Patch:
