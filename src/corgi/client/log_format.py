@@ -41,7 +41,7 @@ class JsonFormatter(_Formatter):
         }
         line.update(self._facts(record))
         if record.exc_info:
-            line["traceback"] = self.formatException(record.exc_info)
+            line["traceback"] = record.exc_text or self.formatException(record.exc_info)
         return json.dumps(line, default=str)
 
 
@@ -53,7 +53,7 @@ class TextFormatter(_Formatter):
         clock = _utc(record.created)[11:23]
         line = f"{clock} {record.levelname.lower():<7} {_event_of(record):<18} {facts}".rstrip()
         if record.exc_info:
-            line += "\n" + self.formatException(record.exc_info)
+            line += "\n" + (record.exc_text or self.formatException(record.exc_info))
         return line
 
 

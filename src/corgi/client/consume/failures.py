@@ -26,7 +26,7 @@ from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, l
 from corgi.client.consume.failure_reports import FailureReporter, final_failure
 from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text, retry_request
 from corgi.client.consume.source import Leases
-from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
+from corgi.client.consume.tracebacks import Reason, log_exception, traceback_in, traceback_of
 from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.hosts import sentry
 from corgi.client.transport.shell import Shell
@@ -302,8 +302,8 @@ class FailureHandler:
 def _log(message: Delivered[Any], error: BaseException, text: str, *values: object, is_notable: bool) -> None:
     """Log a handler's exception. A notable one has the level at which error trackers report it, and goes to Sentry."""
     if not is_notable:
-        logger.info(text, *values, exc_info=error)
+        log_exception(logger, logging.INFO, error, text, *values)
         return
     sentry.report(message, message.attempt, error)
     with sentry.muted():
-        logger.error(text, *values, exc_info=error)
+        log_exception(logger, logging.ERROR, error, text, *values)
