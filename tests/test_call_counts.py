@@ -238,6 +238,17 @@ def test_calls_per_idle_second() -> None:
     assert idle_calls(three_nodes()[0], 2.0) < 3_750
 
 
+def test_idle_queues_cost_next_to_nothing() -> None:
+    cluster, _, _, session = three_nodes(partitions=300, queues="true")
+    before = idle_calls(three_nodes()[0], 2.0)
+    node = cluster.nodes[cluster.leader()]
+    topic = node.meta.topics.by_name["t"].topic
+    for partition in range(300):
+        node.services.led_partitions.with_partition(topic, partition, session.told.append, lambda *_: None)
+    assert idle_calls(cluster, 2.0) - before < 4 * 300, "about one call a second for each replica of a partition"
+    assert len(node.services.led_partitions.partitions) == 300
+
+
 def test_idle_groups_cost_next_to_nothing() -> None:
     few, many = (idle_calls(three_nodes(groups)[0], 2.0) for groups in (8, 256))
     assert many / few < 1.25

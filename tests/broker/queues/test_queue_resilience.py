@@ -317,6 +317,12 @@ def test_merge_continues_after_a_hung_disk(hung: set[MemoryFiles]) -> None:
     assert world.read(b"star").taken == star
 
 
+def notice_changed_rules(world: QueueCluster) -> None:
+    """An index at rest looks for work only when its log changes."""
+    for indexer in world.services.key_indexes.indexers.values():
+        indexer.retry()
+
+
 def test_stalled_merge_does_not_interrupt_consumers(hung: set[MemoryFiles], monkeypatch: pytest.MonkeyPatch) -> None:
     world = QueueCluster()
     with monkeypatch.context() as no_merges:
@@ -324,6 +330,7 @@ def test_stalled_merge_does_not_interrupt_consumers(hung: set[MemoryFiles], monk
         publish_mixed(world, 3)
         reader = world.read(b"late")
     hung.add(world.services.key_indexes.files)
+    notice_changed_rules(world)
     world.run(3.0)
     world.publish(b"late")
     assert not [push for push in reader.pushes if isinstance(push, WorkEnded)]
@@ -382,6 +389,7 @@ def test_removed_messages_are_skipped_if_the_index_drops_them_after_the_scan(mon
         world.run(15.0, 0.02)
         assert any(not world.request(ResetGroup("app", ((TOPIC, 0, 0),))).error for _ in range(3))
         world.work(1)
+    notice_changed_rules(world)
     world.run(5.0, 0.02)
     assert world.counted("key_index_runs_shrunk")
     assert world.left() == [0, *range(180, 200)], "the newest batch is never removed"

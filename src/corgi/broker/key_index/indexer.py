@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
@@ -36,6 +37,8 @@ STEP_COST = MIB  # of sealing a run, and of one step of a merge
 STEP_BATCHES = 16
 FAILING_OBJECTS_MAX = 8  # that are passed over to fill the holes after them
 SHRINK_RATIO = 4  # a run is rebuilt when cleanup has left less than this fraction of its bytes in the log
+
+_revision_of = attrgetter("open", "start", "end", "remote_end", "cleaned.commands")
 
 
 class BatchRecovered(Exception):
@@ -66,6 +69,7 @@ class Indexer:
         self._write_failed = False  # so nothing is written until the next ``retry``
         self._lost: deque[Offset] = deque()  # batches that no replica could read when they were indexed
         self._lost_check_due = False
+        self._rested_at: object = None  # the log's state when the maintainer last found nothing to do or to retry
         self._follower = Task(self._follow, environment.wake, failed, urgent=True)
         self._maintainer = Task(self._maintain, environment.wake, failed)
 
@@ -74,6 +78,13 @@ class Indexer:
         """Whether the log no longer holds the indexed messages, as after an accepted loss of a memory topic."""
         log, tail = self.index.log, self.index.tail
         return tail.end > log.end or (tail.end > log.start and log.epoch_at(Offset(tail.end - 1)) != tail.epoch)
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether ``retry`` would find nothing to do."""
+        log = self.index.log
+        is_caught_up = self.index.tail.end == log.end and not (self._write_failed or self._lost)
+        return is_caught_up and self._rested_at == _revision_of(log)
 
     def wake(self) -> None:
         """The log has changed."""
@@ -187,6 +198,7 @@ class Indexer:
     def _maintain(self, task: Task) -> Steps[None]:
         index = self.index
         while True:
+            self._rested_at = None
             index.replace([run for run in index.runs if run.end <= index.log.start])
             unsaved = next((run for run in index.runs if run.unsaved is not None), None)
             if unsaved is not None and not self._write_failed:
@@ -200,6 +212,7 @@ class Indexer:
                 yield from self._merge(task, runs)
             elif not (yield from self._fill_remote(task)):
                 self._check_lost(task)
+                self._rested_at = None if index.hole_from(0) else _revision_of(index.log)
                 yield WAIT
 
     def _local_hole(self) -> tuple[Offset, Offset] | None:

@@ -63,6 +63,7 @@ class KeyIndexes(Service):
         self._paused: dict[PartitionLog, GroupId] = {}  # after a failure, until the first check after the backoff
         self._unchecked: deque[Indexer] = deque()
         self._check_at = self._tick_at = self._due_at = 0.0
+        self._may_have_grown = False  # since the memtables were last within their limit
         self._warm = False
         delivering.when_appended = self._appended
 
@@ -186,6 +187,7 @@ class KeyIndexes(Service):
 
     def _appended(self, group: GroupId, log: PartitionLog) -> None:
         indexer = self.indexers.get(log)
+        self._may_have_grown |= indexer is not None
         if indexer is not None and (not log.open or indexer.diverged):
             self._drop(indexer, indexer.index.runs)
             indexer = None
@@ -258,10 +260,14 @@ class KeyIndexes(Service):
                     self._paused[log] = group
                 else:
                     self.of(group, log)
-            self._unchecked.extend(self.indexers.values())
+            self._unchecked += [
+                one for log, one in self.indexers.items() if not (log.settings.queues and one.is_at_rest)
+            ]
+            self._may_have_grown = True
         for _ in range(min(CHECKS_AT_ONCE, len(self._unchecked))):
             self._check(self._unchecked.popleft())
-        self._due_at = now + SOON_S if self._limit_memory() or self._unchecked else self._tick_at
+        self._may_have_grown = self._may_have_grown and self._limit_memory()
+        self._due_at = now + SOON_S if self._may_have_grown or self._unchecked else self._tick_at
 
     def _check(self, indexer: Indexer) -> None:
         log = indexer.index.log

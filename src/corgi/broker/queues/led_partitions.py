@@ -58,7 +58,10 @@ Ended = Callable[[Partition, int, str], None]
 
 
 class LedPartitions(Service):
-    """Other services register callbacks in the ``when_`` lists. ``when_ticked`` is called about every CHECK_S."""
+    """Other services register callbacks in the ``when_`` lists. ``when_ticked`` is called about every CHECK_S.
+
+    ``active`` includes the partitions in which a consumer group follows the log, or has a timer or a timed lease.
+    """
 
     checks_with_heartbeats = True
 
@@ -71,6 +74,7 @@ class LedPartitions(Service):
         files: QueueFiles,
     ) -> None:
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
+        self.active: dict[Partition, None] = {}
         self.when_ended: list[Ended] = []
         self.when_settled: list[Callable[[PaxosGroup, Collection[SettledKey]], None]] = []  # also on followers
         self.when_created: list[Callable[[GroupConsumers], None]] = []
@@ -96,8 +100,10 @@ class LedPartitions(Service):
             Capacity(),
             self._failed,
             self.when_expired,
+            self.active,
         )
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
+        self._copies: dict[Partition, None] = {}  # those that a mirror wrote when this node began to lead them
         self._check_at = 0.0
         self._resting = RestingGroups()
         self._unattended: dict[SettledKey, GroupId] = {}  # they may have timeouts, but no dispatcher
@@ -170,6 +176,8 @@ class LedPartitions(Service):
                 raise CorgiError("unsettled", "the partition's dispatcher is being rebuilt")
             part = self.partitions[topic, partition] = Partition(number, log, group.replica.ballot, index, self._shared)
             self.wake()
+            if log.mirror is not None:
+                self._copies[part] = None
             if index is not None:
                 index.grown, index.shrunk = part.grown, part.shrunk
             else:
@@ -201,6 +209,8 @@ class LedPartitions(Service):
             return
         del self.partitions[part.log.topic, part.log.partition]
         self._unkeyed.get(part.group, {}).pop(part, None)
+        self._copies.pop(part, None)
+        self.active.pop(part, None)
         part.ended = True
         self._resting.partition_ended(part)
         for work in part.works.values():
@@ -281,7 +291,7 @@ class LedPartitions(Service):
             work = part.works[name] = GroupConsumers(part, name, settled)
             work.absent = {session: timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
             if work.absent:
-                part.timed[work] = None
+                part.enlist(part.timed, work)
             for created in self.when_created:
                 created(work)
         work.absent_from = min(work.absent_from, now if requested else now + RETURN_S)
@@ -454,13 +464,14 @@ class LedPartitions(Service):
             return
         self._check_at = now + CHECK_S
         self._check_standbys()
+        self._prune_active()
         for ticked in self.when_ticked:
             ticked(now)
         self._resting.check(now)
         ready = 0
         unpacked = self._resting.unpacked_count
         self._punctual = False
-        for part in self.partitions.values():
+        for part in list(self.active):
             ready += sum([work.dispatch.ready_count for work in part.following])
             unpacked += sum([work.dispatch.unpacked_count for work in part.following])
             self._punctual |= bool(part.leasing)
@@ -474,8 +485,12 @@ class LedPartitions(Service):
             for part in self.partitions.values():
                 part.grown()
 
+    def _prune_active(self) -> None:
+        for part in [one for one in self.active if one.ended or not (one.following or one.timed or one.leasing)]:
+            del self.active[part]
+
     def _check_standbys(self) -> None:
-        for part in [one for one in self.partitions.values() if one.log.mirror is not None]:
+        for part in [one for one in self._copies if one.log.mirror is not None]:
             if any(self.is_primary_group(part, name) for name in part.works):  # the level or the selection has changed
                 self._end(part, NOT_LEADER, "the mirror has taken over a consumer group")
 
@@ -496,7 +511,7 @@ class LedPartitions(Service):
             def written(error: int, _text: str) -> None:
                 if error:
                     dispatch.scanner.skipped.extend(ranges)
-                    work.part.timed[work] = None
+                    work.part.enlist(work.part.timed, work)
 
             self.write_settlement(work.part, work.name, Settlement(ranges, cause=Cause.NOTHING_TO_DELIVER), written)
         due_ms = dispatch.next_ms

@@ -58,7 +58,11 @@ class Capacity:
 
 
 class Shared(NamedTuple):
-    """What all partitions of a node use. ``failed`` receives a partition whose derived state raised an exception."""
+    """What all partitions of a node use. ``failed`` receives a partition whose derived state raised an exception.
+
+    ``active`` has every partition with a consumer group that is following, timed or leasing, so that periodic checks
+    can pass over the idle ones.
+    """
 
     host: ServiceHost
     values: Values
@@ -69,6 +73,7 @@ class Shared(NamedTuple):
     capacity: Capacity
     failed: Callable[[Partition, Exception], None]
     when_expired: list[Callable[[GroupConsumers], None]]
+    active: dict[Partition, None]
 
 
 class GroupConsumers:
@@ -129,7 +134,7 @@ class GroupConsumers:
             leased = sorted(self.timed.leases)
             unordered = [offset for offset in leased if settled.tries[offset].flags & UNORDERED]
             self.dispatch.handover.keep(self.timed, leased, unordered)
-            part.leasing[self] = None
+            part.enlist(part.leasing, self)
 
     def sessions_left(self, sessions: Iterable[str], error: int, _text: str) -> None:
         """Handle the outcome of the settlement that removes these sessions."""
@@ -202,7 +207,7 @@ class GroupConsumers:
         """Wake as many consumers as there is work for."""
         dispatch = self.dispatch
         if self.absent or dispatch.blocked:
-            self.part.following[self] = None
+            self.part.enlist(self.part.following, self)
             return
         dispatch.delivery.refresh()
         woken = dispatch.delivery.pop_woken()
@@ -248,7 +253,7 @@ class GroupConsumers:
         It must not skip the call because enough queues are ready: they may be empty, or less urgent than a new one.
         """
         if self.pooled or self.shares:
-            self.part.following[self] = None
+            self.part.enlist(self.part.following, self)
             self.was_scanned = True
             if not self.absent and self.dispatch.scan():
                 self.schedule()
@@ -376,6 +381,10 @@ class Partition:
                 at = dispatch.scanner.skip_removed(at, end, set(dispatch.in_flight.before(end)))
                 yield dispatch.take_cost()
 
+    def enlist(self, works: dict[GroupConsumers, None], work: GroupConsumers) -> None:
+        """Add a consumer group to ``following``, ``timed`` or ``leasing``."""
+        works[work] = self.shared.active[self] = None
+
     def remove(self, work: GroupConsumers) -> None:
         """Forget a consumer group that is not in use."""
         del self.works[work.name]
@@ -414,7 +423,7 @@ class Partition:
             work.scan()
             work.wake_consumers()
             if work.absent or work.dispatch.scanner.skipped or work.dispatch.next_ms is not None:
-                self.timed[work] = None
+                self.enlist(self.timed, work)
             turn.spend(1, work.dispatch.take_cost())
         return more or bool(self.due)
 

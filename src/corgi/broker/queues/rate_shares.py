@@ -66,7 +66,7 @@ class RateShares:
             return
         self._check_at = now + CHECK_S
         sharing: dict[tuple[TopicId, str], list[GroupConsumers]] = {}
-        for part in self._led.partitions.values():
+        for part in self._led.active:
             for work in part.timed | part.following:
                 dispatch = work.dispatch
                 busy = dispatch.ready_count or dispatch.in_flight.count or work in part.timed

@@ -73,8 +73,15 @@ class Heat:
         self._now, self._before = Frequent(), Frequent()
         self._now_at = self._before_at = now
 
+    @property
+    def is_cold(self) -> bool:
+        """Whether neither window has a message."""
+        return not (self.total or self.total_before)
+
     def update(self, now: float, chance: Callable[[], float], void: Settled | None = None) -> None:
         """Count the new committed messages. ``void`` has the offsets that hold none."""
+        if self.is_cold:  # it has not been updated meanwhile
+            self._now_at, self._before_at = max(self._now_at, now - WINDOW_S), max(self._before_at, now - WINDOW_S)
         if now - self._now_at >= WINDOW_S:
             self._before, self._before_at, self.total_before = self._now, self._now_at, self.total
             self._now, self._now_at, self.total = Frequent(), now, 0
@@ -128,6 +135,9 @@ class HotQueues(Service):
         if now >= self._check_at:
             self._check_at = now + CHECK_S
             for part in self._led.partitions.values():
+                heat = self._heats.get(part)
+                if heat is not None and heat.end >= part.log.end and not (heat.total or heat.total_before):
+                    continue
                 try:
                     if part.queues:
                         self._heat(part, now)

@@ -127,7 +127,7 @@ class Leasing(Service):
                     runs.append((first, end, logged_ms, attempt))
                     if bits:
                         flags.append((first, bits))
-        work.part.leasing[work] = None
+        work.part.enlist(work.part.leasing, work)
         return Grant(tuple(sorted(runs)), tuple(leases), frozenset(renewed), tuple(flags))
 
     def write(self, work: GroupConsumers, grant: Grant, holder: int, then: Answer) -> None:
@@ -321,7 +321,7 @@ class Leasing(Service):
                 write()
 
     def _tick(self, _now: float) -> None:
-        for part in self._led.partitions.values():
+        for part in list(self._led.active):
             for work in list(part.leasing) if not part.ended else ():
                 self.expire(work)
 
@@ -423,7 +423,7 @@ def _restore(work: GroupConsumers, leases: Mapping[Offset, TimedLease]) -> None:
     for offset, lease in leases.items():
         if offset in work.timed.out:
             work.timed.put([offset], replace(lease, until_ms=max(lease.until_ms, earliest_ms)))
-            work.part.leasing[work] = None
+            work.part.enlist(work.part.leasing, work)
     work.schedule()
 
 

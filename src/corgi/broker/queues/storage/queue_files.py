@@ -42,6 +42,7 @@ SHORT_MESSAGES = 100
 LINGER_S = 60.0
 THIN_RATIO = 4  # a queue is thin if the partition has at least this many messages for each of its own
 OUTLIER_RATIO = 4  # and it must be this many times longer than the average queue, or all queues would be copied
+CONSIDER_S = 1.0  # between searches for queues that are worth a file
 FILES_MAX = 32  # of one node
 FILE_BYTES_MAX = 256 * MIB
 TOTAL_BYTES_MAX = 1024 * MIB
@@ -236,6 +237,7 @@ class QueueFiles(Service):
         self._files: dict[tuple[PartitionLog, int], QueueFile] = {}
         self._considered: dict[PartitionLog, list[Run]] = {}  # the runs when queues were last chosen
         self._serial = 0
+        self._consider_at = 0.0
         indexes.when_ticked.append(self._tick)
         indexes.when_dropped.append(self._index_dropped)
 
@@ -272,13 +274,16 @@ class QueueFiles(Service):
         for file in [file for file in self._files.values() if file.indexer.index is index]:
             self.remove(file)
 
-    def _tick(self, _now: float) -> None:
+    def _tick(self, now: float) -> None:
         self.allowance = min(self.allowance, 0) + int(LOG_BYTES_PER_S * TICK_S)
         for file in list(self._files.values()):
             if self.host.groups[file.indexer.group].replica.leading:
                 file.task.wake()
             else:
                 self._index_dropped(file.indexer.index)
+        if now < self._consider_at:
+            return
+        self._consider_at = now + CONSIDER_S
         for log, indexer in self.indexes.indexers.items():
             runs = indexer.index.runs
             if runs and runs != self._considered.get(log) and self.host.groups[indexer.group].replica.leading:
