@@ -24,6 +24,7 @@ class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists a consumer group's jobs in one of ``LISTED_STATES``, from the offset ``first`` on.
 
     There, a postponed job is "retrying". With ``exact``, which replaces ``state``, it is "waiting" or "ready".
+    With ``only_first``, no later job is examined.
     """
 
     TYPE: ClassVar[int] = 72
@@ -34,6 +35,7 @@ class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     first: Offset = Offset(0)
     limit: int = 100
     exact: str = ""
+    only_first: bool = False
 
     def check(self) -> None:
         _check_jobs(self, self.first)

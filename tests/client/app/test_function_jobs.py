@@ -6,6 +6,7 @@ import pytest
 from app_support import Order, app_of, until_state, working
 
 import corgi
+from corgi.broker.queues.steering import job_lists
 from corgi.client import pages
 from corgi.client.admin.job_lookup import JobQueue, job_in_any_state, search_jobs
 
@@ -171,3 +172,75 @@ async def test_call_of_a_cancelled_child_is_cancelled(virtual_cluster):
         await book.job(step.children[0].id).cancel()
         [step] = (await until_state(job, "dead")).steps
     assert (step.state, step.children[0].state) == ("cancelled", "cancelled")
+
+
+async def test_debounced_job_is_listed_once_with_its_last_argument(virtual_cluster):
+    _, book = bookings(virtual_cluster)
+    for pieces in range(3):
+        await book.submit(Order("ada", pieces), key="ada", debounce="1m")
+    for limit in (1, 100):
+        [job] = await every(book, key="ada", limit=limit)
+        assert (job.state, job.argument.pieces) == ("delayed", 2)
+
+
+async def test_long_flow_that_has_died_is_found_although_its_message_is_deleted(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(key_concurrency=5, partitions=1)
+    async def ship(wait: str, job: corgi.Context) -> None:
+        await job.sleep("transit", wait)
+        raise corgi.FinalError("lost")
+
+    async with working(app):
+        mq = await app.client()
+        old = [await ship.submit("70m", key="ada") for _ in range(2)]
+        await asyncio.sleep(4_500)
+        new = await ship.submit("1s", key="ada")
+        await until_state(new, "dead")
+        assert not (await mq.trace(ship.topic, at=(0, 0), include_deleted=True))[0].stored
+        for options in ({"key": "ada"}, {"key": "ada", "limit": 1}, {"state": "dead", "limit": 2}):
+            listed = await every(ship, **options)
+            assert sorted(job.id for job in listed) == sorted(job.id for job in [*old, new])
+            assert all(job.state == "dead" and "lost" in job.error for job in listed)
+        assert (await job_in_any_state(mq.jobs, f"{ship.topic}/0@0", "workers")).job_id == old[0].id
+        assert await every(ship, key="bob") == []
+        await mq.dead_letters(ship.topic, **G).drop()
+        assert [job.id for job in await every(ship, key="ada")] == [new.id]
+
+
+@pytest.mark.parametrize("mailbox", [False, True])
+async def test_flow_that_is_postponed_after_its_value_can_run_now(virtual_cluster, mailbox):
+    app, runs = app_of(virtual_cluster), []
+
+    @app.job()
+    async def approve(job: corgi.Context) -> None:
+        if mailbox:
+            async for _ in job.receive("ok", bool, timeout="7d"):
+                break
+        else:
+            await job.wait_for("ok", bool, timeout="7d")
+        runs.append(1)
+        if len(runs) == 1:
+            job.message.postpone("1h")
+
+    async with working(app):
+        mq, job = await app.client(), await approve.submit()
+        await until_state(job, "waiting")
+        with pytest.raises(corgi.CorgiError, match="job-waiting"):
+            await mq.jobs.run_now(job.id, **G)
+        await job.send("ok", True)
+        await asyncio.sleep(5)
+        await mq.jobs.run_now(job.id, **G)
+        await asyncio.sleep(5)
+        assert (await job.status()).state == "succeeded"
+
+
+async def test_listing_by_key_does_not_examine_the_other_waiting_jobs(virtual_cluster, monkeypatch):
+    app, book = bookings(virtual_cluster, partitions=1)
+    async with working(app):
+        jobs = [await book.submit(Order("waiting", 1), key=f"k{number}") for number in range(40)]
+        await until_state(jobs[-1], "waiting")
+        examined, state_of = [], job_lists._state_of
+        monkeypatch.setattr(job_lists, "_state_of", lambda *args: examined.append(args[1]) or state_of(*args))
+        assert (await job_in_any_state((await app.client()).jobs, jobs[0].id, "workers")).state == "waiting"
+        assert set(examined) == {0}

@@ -25,6 +25,15 @@ Traced = tuple[int, TraceInfo]  # a message's partition and trace
 
 ROUNDS_MAX = 10  # of one page, besides the first request for each partition's timers
 _TIMERS, _MESSAGES = 0, 1  # the first number of a cursor
+FIRST_PAGE = cursor_of(_TIMERS, 0, 0, 0)
+
+
+def parse_position(cursor: str) -> list[int]:
+    """Return the numbers in a cursor of ``Candidates``. Raises "invalid-argument"."""
+    phase, *position = numbers_in(cursor)
+    if phase > _MESSAGES or (len(position) != 3 if phase == _TIMERS else not len(position) % 2):
+        raise bad_cursor(cursor)
+    return [phase, *position]
 
 
 class Candidates(Generic[T]):
@@ -47,9 +56,7 @@ class Candidates(Generic[T]):
         after: str | None,
         describe: Callable[[list[Traced], Load], Awaitable[list[T]]],
     ) -> None:
-        phase, *position = [_TIMERS, 0, 0, 0] if after is None else numbers_in(after)
-        if phase > _MESSAGES or (len(position) != 3 if phase == _TIMERS else not len(position) % 2):
-            raise bad_cursor(after)
+        phase, *position = parse_position(FIRST_PAGE if after is None else after)
         first, self._below, self._skip = position if phase == _TIMERS else (route.partitions, 0, 0)
         self._shell = shell
         self._route = route

@@ -8,9 +8,11 @@ from functools import partial
 from math import inf
 from typing import Literal, NamedTuple, TypeVar
 
+from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
+from corgi.client.admin.job_letters import lone_letters
 from corgi.client.admin.job_search import TASK_ID, task_header
-from corgi.client.admin.jobs import Job, Jobs, delayed_job, parse_job_id
+from corgi.client.admin.jobs import Job, Jobs, dead_job, delayed_job, parse_job_id
 from corgi.client.messages import size_of
 from corgi.client.pages import PAGE_BYTES, Load, Page
 from corgi.client.results.ids import is_submitted, named
@@ -79,9 +81,14 @@ def is_stored_id(text: str) -> bool:
 async def job_in_any_state(jobs: Jobs, id_: str, group: str) -> Job | None:
     """Return the job with an ID of any form, or None if it is not stored. A task is followed to its last retry."""
     trace = await _last_trace(Traces(jobs._shell), id_)
-    if trace is None or not trace.stored:
+    if trace is None:
         return None
     message, route = trace.message, await jobs._route(trace.message.topic)
+    if not trace.stored:
+        origin = dead_letters.OFFSET, b"%d" % message.offset
+        letters = await lone_letters(jobs._shell, route, group, header=origin, limit=JOBS_MAX)
+        place = message.partition, message.offset
+        return next((dead_job(one) for one in letters.items if (one[0].partition, one[0].offset) == place), None)
     if trace.timer:
         job = delayed_job(trace.timer, message, trace.events)
     else:

@@ -19,8 +19,9 @@ from corgi.base.ids import Offset
 from corgi.base.job_headers import RETRY_OF, TASK_NAME
 from corgi.base.job_results import token_of
 from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finished_among, finished_page
-from corgi.client.admin.job_candidates import Candidates, Traced
+from corgi.client.admin.job_candidates import FIRST_PAGE, Candidates, Traced
 from corgi.client.admin.job_failures import last_failures
+from corgi.client.admin.job_letters import DeadJob, lone_letters
 from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_header, task_header
 from corgi.client.admin.missing_results import ending_tasks
 from corgi.client.admin.unknown_groups import check_group, check_own_timer
@@ -61,6 +62,7 @@ REPORTED_S = 0.3  # within which a leader hears of a job that runs after its ack
 NAMES_S = 2.0  # to look up the names of the transactions that hold jobs back
 STEER_S = 30.0  # a new leader first waits for the workers, and so does each handshake
 
+_AMONG_LETTERS = "2-"  # begins a cursor, after the phases of ``Candidates``
 _STORED_JOB = re.compile(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})")
 
 
@@ -146,7 +148,7 @@ class Jobs:
         task_id: str | None = None,
         task_name: str | None = None,
     ) -> Page[Job]:
-        """Return a page of a topic's jobs, by state and key. Finished jobs are listed while their messages are stored.
+        """Return a page of jobs, by state and key. A finished job is listed while its message or letter is stored.
 
         Without a key, the jobs in one unfinished state are sorted by partition and offset, or delayed ones by due time.
         Any other listing has the delayed jobs first, and then the latest published first.
@@ -240,14 +242,13 @@ class Jobs:
         after: str | None = None,
         limit: int,
     ) -> Page[Job]:
-        """Search the timers and the messages, whatever has become of them."""
+        """Search the timers and the messages, whatever has become of them, and then the letters of deleted ones."""
         route, group = await self._route(topic), group_name(group)
         header = None if task_id is None else (TASK_ID, task_id.encode(errors="backslashreplace"))
         requests = requests_for(self._shell, route, key, header, None, None)
         requests = requests if key is None else [requests[route.keyed[key]]]
-        await self._list(
-            route, s.ListJobs(route.topic, requests[0].partition, group, "ready", limit=1)
-        )  # for the rights
+        check_of_rights = s.ListJobs(route.topic, requests[0].partition, group, "ready", limit=1)
+        await self._list(route, check_of_rights)
         timers = requests if state in (None, "delayed", "cancelled") else []
         if key is None and state is not None:
             requests = [replace(one, finished_by=group, ending=state) for one in requests]
@@ -256,9 +257,19 @@ class Jobs:
             jobs = await self._described(route, group, state, traced, load)
             return [job for job in jobs if task_id in (None, job.task_id)]  # the nodes also match a part
 
-        search = Candidates(self._shell, route, timers, [] if state == "delayed" else requests, after, describe)
-        page = await search.page(limit)
-        return replace(page, items=_without_fired(page.items))
+        jobs: builtins.list[Job] = []
+        if not (isinstance(after, str) and after.startswith(_AMONG_LETTERS)):
+            search = Candidates(self._shell, route, timers, [] if state == "delayed" else requests, after, describe)
+            page = await search.page(limit)
+            jobs, after = _without_fired(page.items), FIRST_PAGE
+            if page.next is not None or state not in (None, "dead"):
+                return Page(jobs, page.next)
+        after, room = after.removeprefix(_AMONG_LETTERS), limit - len(jobs)
+        dead = await lone_letters(self._shell, route, group, key=key, header=header, after=after, limit=room or 1)
+        if not room:
+            return Page(jobs, _AMONG_LETTERS + after if dead.items or dead.next else None)
+        jobs += [job for job in map(dead_job, dead.items) if task_id in (None, job.task_id)]
+        return Page(jobs, dead.next and _AMONG_LETTERS + dead.next)
 
     async def _described(
         self, route: TopicRoute, group: str, state: AnyState | None, traced: Sequence[Traced], load: Load
@@ -273,7 +284,8 @@ class Jobs:
                 timer_id(route.name, partition, info.timer) if info.timer else _stored_id(route, partition, info.offset)
             )
             message = traced_message(route.name, partition, info)
-            jobs[id_] = delayed_job(id_, message, info.events) if info.timer else None
+            jobs.setdefault(id_, delayed_job(id_, message, info.events) if info.timer else None)  # the newest is first
+        jobs |= dict.fromkeys(await self._replaced(route, group, [job for job in jobs.values() if job is not None]))
         stored = {_stored_id(route, number, info.offset): (number, info) for number, info in traced if not info.timer}
         jobs |= await self._finished(route, group, [*stored.values()], load)
         if state not in get_args(FinishedState):
@@ -283,6 +295,16 @@ class Jobs:
             jobs |= await self._finished(route, group, await Traces(self._shell).infos_of(route, missing), load)
         wanted = [job for job in jobs.values() if job is not None and state in (None, job.state)]
         return await self._with_failures(route, group, wanted)
+
+    async def _replaced(self, route: TopicRoute, group: str, delayed: Sequence[Job]) -> builtins.list[str]:
+        """Return the IDs of the cancelled timers, all of one partition, that a debounced job has used again."""
+        ids = [job.id for job in delayed if job.state == "cancelled"]
+        if not ids:
+            return []
+        partition = delayed[0].message.partition
+        request = s.CheckTimers(route.topic, partition, group, tuple([timer_parts(id_)[2] for id_ in ids]))
+        reply = await ask_for(self._shell, request, s.CheckTimersReply, group=int(route.groups[partition]))
+        return [id_ for id_, state in zip(ids, reply.states, strict=True) if state in ("pending", "released")]
 
     async def _finished(self, route: TopicRoute, group: str, traced: Sequence[Traced], load: Load) -> dict[str, Job]:
         jobs = {}
@@ -597,6 +619,13 @@ def delayed_job(id_: str, message: Message[bytes], events: Sequence[TraceEvent |
     return Job(id_, "delayed", message, due_ms=events[0].again) if events[-1].kind == "scheduled" else None
 
 
+def dead_job(dead: DeadJob) -> Job:
+    """Return the job that only its dead letter describes."""
+    message, letter = dead
+    id_ = f"{message.topic}/{message.partition}@{message.offset}"
+    return Job(id_, "dead", message, error=letter.error, traceback=letter.traceback, ended_ms=letter.timestamp)
+
+
 def job_state_of(listed: JobState, info: s.JobInfo) -> JobState:
     """Return the state of a job that a node has listed as `listed`."""
     if listed == "running" or not info.postponed:
@@ -633,7 +662,7 @@ async def job_by_id(
                 return Job(id_, "delayed", trace.message, due_ms=event.again)
         return None
     for state in states:
-        request = s.ListJobs(route.topic, partition, group, state, place, 1)
+        request = s.ListJobs(route.topic, partition, group, state, place, 1, only_first=True)
         reply = await ask_for(jobs._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
         if reply.jobs and reply.jobs[0].offset == place:
             return next(iter(await jobs._with_messages(route, state, [(partition, reply.jobs[0])])), None)

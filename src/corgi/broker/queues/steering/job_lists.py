@@ -88,6 +88,8 @@ class JobLists(Service):
             acknowledged = sorted([offset for offset in continuing if offset >= message.first])
             candidates = (offset for offset, _ in groupby(merge(candidates, acknowledged)))
         for examined, offset in enumerate(map(Offset, candidates)):
+            if message.only_first and offset > message.first:
+                break
             if examined >= EXAMINED_MAX or len(jobs) >= message.limit:
                 return tuple(jobs), offset
             if offset in continuing:

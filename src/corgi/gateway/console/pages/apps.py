@@ -41,6 +41,7 @@ class Failure(NamedTuple):
     error: str
     jobs: int
     link: str
+    is_sampled: bool = False  # ``jobs`` counts only the first jobs
 
 
 async def app(visit: Visit) -> Result:
@@ -97,7 +98,9 @@ async def _failures(visit: Visit, topic: str, counts: Mapping[str, Any]) -> list
     if counts["retrying"]:
         errors = await visit.monitor.feed(("retry errors", topic), partial(_retry_errors, topic)).get()
         link = url("/queues/jobs", state="retrying", **scope)
-        failures += [Failure(topic, "retrying", *error, link) for error in errors or [("", counts["retrying"])]]
+        is_sampled = bool(errors) and counts["retrying"] > ROWS
+        shown = errors or [("", counts["retrying"])]
+        failures += [Failure(topic, "retrying", *error, link, is_sampled) for error in shown]
     if counts["dead"]:
         index, feed = visit.monitor.letters(Source(topic, GROUP_DEFAULT))
         await feed.get()

@@ -24,9 +24,10 @@ async def cancel(visit: Visit) -> Result:
     if visit.form is None:
         effects = [f"{group} will not receive it again. Other consumer groups are not affected."]
         effects += ["If it is running, its handler is asked to stop. The next job of its key waits until it has."]
-        if _is_timer(job):
+        status = None if _is_timer(job) else (await view_of(visit, job)).snapshot.status
+        if status is None or status.state == "delayed":
             effects = ["It will never be published, so no consumer group receives it."]
-        elif steps := (await view_of(visit, job)).snapshot.status.steps:
+        elif steps := status.steps:
             children = [(step, child) for step in steps for child in step.children if child.state == "unfinished"]
             effects += ["Inside a saga, it first undoes its actions.", *name_children("also cancels", children)]
             effects += ["Their own unfinished children are cancelled too."] * bool(children)
@@ -41,7 +42,9 @@ async def run_now(visit: Visit) -> Result:
     job, topic, group = visit.query["job"], visit.query["topic"], visit.query["group"]
     state: Any = visit.query["state"]
     if visit.form is None:
-        delayed = state == "delayed" or (bool(job) and _is_timer(job))
+        if job:
+            state = "delayed" if _is_timer(job) else (await view_of(visit, job)).snapshot.status.state
+        delayed = state == "delayed"
         effect = "Delayed jobs are published at once, for all consumer groups." if delayed else "Attempts are kept."
         title = f"Run the job {_short(job)} now?" if job else f"Run all {state} jobs of {topic} now?"
         effects = [effect, "Earlier jobs of the same key, pauses and limits still apply."]

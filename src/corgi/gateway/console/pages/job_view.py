@@ -69,7 +69,8 @@ async def view_of(visit: Visit, id_: str) -> JobView:
     if snapshot is not None:
         return JobView(topic, group, snapshot, stored)
     if stored is None:
-        raise CorgiError("unknown-job", f"the job {id_} was not found, or its message was deleted", hint=_HINT)
+        text = f"the job {id_} was not found: the ID is wrong, its message was deleted, or a new job continues it"
+        raise CorgiError("unknown-job", text, hint=_HINT)
     if stored.job_id and group == results_group:
         return JobView(topic, group, await await_snapshot(visit.mq.job(stored.job_id)), stored)
     status = JobStatus(cast("State", stored.state), stored.error if stored.ended_ms else "")
