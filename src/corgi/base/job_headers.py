@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 from zlib import crc32
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import JOB_KEY_BYTES_MAX
 from corgi.base.records import Header
 
 if TYPE_CHECKING:  # the command line loads this module for its help, and the settings are slow to import
@@ -87,6 +88,12 @@ def check_job_headers(headers: Iterable[Header], priorities: int) -> None:
         elif name == EXPIRES_AT and _number(value) is None:
             what = "milliseconds since 1970 as decimal text"
             raise CorgiError("invalid-record", f"the header {name} must be {what}, not {(value or b'')[:40]!r}")
+
+
+def long_key(key: bytes) -> CorgiError:
+    """Return the error for a job's key with more than ``JOB_KEY_BYTES_MAX`` bytes."""
+    text = f"the key of a job can have {JOB_KEY_BYTES_MAX:,} bytes, not {len(key):,}"
+    return CorgiError("record-too-large", text, hint="use a hash of it as the key")
 
 
 def check_job_options(topic: str, settings: ParsedSettings, priority: int | None, *, expires: bool) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import IDENTITY, without_identity
+from corgi.base.limits import HEADERS_MAX
 from corgi.base.records import TIMESTAMP_MAX, Header
 from corgi.client.core.names import name_error
 from corgi.client.core.options import ACKS
@@ -124,6 +125,9 @@ def header_list(headers: Headers) -> list[Header]:
                 has_identity = True
     except TypeError, ValueError:
         raise CorgiError("invalid-argument", f"headers must be a mapping or pairs, not {headers!r}") from None
+    if len(out) > HEADERS_MAX and sum([not name.startswith("corgi-") for name, _ in out]) > HEADERS_MAX:
+        text = f"a message can have {HEADERS_MAX:,} headers, not {len(out):,}"
+        raise CorgiError("invalid-argument", text, hint="put the data into the message's value")
     return without_identity(out) if has_identity else out
 
 

@@ -13,7 +13,8 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import check_job_headers
+from corgi.base.job_headers import check_job_headers, long_key
+from corgi.base.limits import HEADERS_MAX, JOB_HEADERS_MAX, JOB_KEY_BYTES_MAX
 from corgi.base.partitioners import PARTITIONERS, KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
 from corgi.base.setting_values import UNLIMITED
@@ -134,16 +135,22 @@ def _check_keys(records: Iterable[DecodedRecord]) -> None:
 def _check_queues(
     records: list[DecodedRecord], first: int, queues: KeyedPartitions, route: PartitionRoute, *, placed: bool
 ) -> None:
-    """Check each record's priority and expiry, and that it is in the partition of its key's queue."""
+    """Check each record's headers, the size of its key, and that it is in the partition of its key's queue."""
     partition = route.partition
     for expected, record in enumerate(records, first):
         if record.offset != expected:  # consumers would settle another message than the one they handled
             raise CorgiError("invalid-record", "the offset deltas of a batch must count up from 0")
         if record.headers:
+            if len(record.headers) > JOB_HEADERS_MAX:
+                raise CorgiError(
+                    "invalid-record", f"a job can have {HEADERS_MAX:,} headers, not {len(record.headers):,}"
+                )
             check_job_headers(record.headers, route.priorities)
         if record.key is None:
             if not route.keyless:
                 raise CorgiError("invalid-record", "a record has no key to name its queue, and keyless is not set")
+        elif len(record.key) > JOB_KEY_BYTES_MAX:
+            raise long_key(record.key)
         elif not placed and queues[record.key] != partition:
             in_librdkafka = PARTITIONERS[queues.partitioner].in_librdkafka
             raise CorgiError(

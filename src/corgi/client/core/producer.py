@@ -11,8 +11,8 @@ from functools import partial
 
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.job_headers import check_job_headers
-from corgi.base.limits import KIB
+from corgi.base.job_headers import check_job_headers, long_key
+from corgi.base.limits import JOB_KEY_BYTES_MAX, KIB
 from corgi.base.records import RECORD_OVERHEAD_MAX, BatchBuilder, Header, encode_batch
 from corgi.client.core.batch import Identity, Outcome, OutgoingBatch, PartitionQueue
 from corgi.client.core.deferred import Deferred
@@ -134,6 +134,8 @@ class Producer:
                 check_job_headers(headers, lane.route.priorities)
         if size > lane.limit:
             self._check_size(lane, key, value, headers, timestamp)
+        if size > JOB_KEY_BYTES_MAX and key is not None and len(key) > JOB_KEY_BYTES_MAX and lane.route.queues:
+            raise long_key(key)
         if key is None and lane.route.needs_key:
             raise lane.route.keyless()
         if partition is not None:
