@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections import deque
@@ -38,6 +39,8 @@ from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError, record_retry
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import is_too_large, short_error
+from corgi.contrib.jobs.pending_results import VALUE_BYTES_MAX, PendingResult, PendingResults
+from corgi.contrib.jobs.prefetch import GrowingPrefetch
 from corgi.contrib.jobs.topics import purge_tasks
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
@@ -45,6 +48,7 @@ from corgi.contrib.jobs.workers import (
     FrameworkError,
     call,
     current_task,
+    limit_outside_task,
     lost_workers,
     send_task,
     task_headers,
@@ -57,6 +61,23 @@ JOIN_POLL_S = 0.05
 RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows with longer ones
 
 _adding_middleware: ContextVar[bool] = ContextVar("corgi_adding_middleware", default=False)
+_deferring: ContextVar[_Delivery | None] = ContextVar("corgi_deferring", default=None)  # its result may be stored later
+# The modules of middleware that reads no result, and acts on a success only for messages with one of `_FOLLOW_UPS`.
+_KNOWN_MIDDLEWARE = {
+    "dramatiq.middleware.age_limit",
+    "dramatiq.middleware.asyncio",
+    "dramatiq.middleware.callbacks",
+    "dramatiq.middleware.current_message",
+    "dramatiq.middleware.group_callbacks",
+    "dramatiq.middleware.pipelines",
+    "dramatiq.middleware.prometheus",
+    "dramatiq.middleware.retries",
+    "dramatiq.middleware.shutdown",
+    "dramatiq.middleware.time_limit",
+    "dramatiq.results.middleware",
+    "dramatiq.worker",
+}
+_FOLLOW_UPS = ("pipe_target", "on_success", "group_completion_uuid")
 
 
 class ClusterUnavailable(FrameworkError, ConnectionClosed):
@@ -146,7 +167,10 @@ class CorgiBroker(Broker):
             "delay": delay / 1000 if delay and delay > 0 else None,
         }
         with _translated():
-            send_task(self._client(), topic, body, **options)
+            client = self._client()
+            if current_task.get() is not None:  # the new message may read the result of an earlier one
+                PendingResults.of(client).wait()
+            send_task(client, topic, body, **options)
         self.emit_after("enqueue", message, delay)
         return message
 
@@ -158,7 +182,10 @@ class CorgiBroker(Broker):
                 source = BlockingSource(self._client(), [topic], prefetch, self._options)
                 endings = EndingsThread(self._client(), lambda: [topic], partial(_record_ending, self), self._options)
             forget = partial(self._consumers.pop, key, None)
-            self._consumers[key] = _Consumer(self, source, endings, queue_name, timeout / 1000, forget)
+            consumer = self._consumers[key] = _Consumer(self, source, endings, queue_name, timeout / 1000, forget)
+            is_fixed = int(os.getenv("dramatiq_queue_prefetch", "0"))  # noqa: SIM112 - Dramatiq's name
+            if not (is_fixed or source.client.green):
+                consumer.prefetch = GrowingPrefetch(prefetch, source.client.post, consumer.set_prefetch)
         return self._consumers[key]
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
@@ -168,7 +195,13 @@ class CorgiBroker(Broker):
         elif signal == "worker_shutdown":
             for (thread, _), consumer in list(self._consumers.items()):
                 if thread in args[0].consumers.values():
+                    consumer.is_stopping = True
                     consumer.source.drain()
+        elif signal == "worker_thread_shutdown":  # here, so that the timeout of `Worker.stop` applies
+            self._wait_for_results()
+        elif signal == "worker_boot":
+            for name in ("join", "pause"):
+                setattr(args[0], name, partial(self._wait_for_results, getattr(args[0], name)))
         if not _withdrawn(args):
             super().emit_before(signal, *args, **kwargs)
 
@@ -180,11 +213,15 @@ class CorgiBroker(Broker):
         if _withdrawn(args):
             return
         if signal in ("process_message", "skip_message"):
-            _emit(self, self.middleware, f"after_{signal}", *args, **kwargs)
+            token = _deferring.set(args[0] if self._may_defer_result(args[0]) else None)
+            try:
+                _emit(self, self.middleware, f"after_{signal}", *args, **kwargs)
+            finally:
+                _deferring.reset(token)
         else:
             super().emit_after(signal, *args, **kwargs)
         if signal == "worker_thread_boot":
-            args[0].process_message = partial(run_in_copy, args[0].process_message)
+            args[0].process_message = partial(_process, args[0], args[0].process_message)
 
     def flush(self, queue_name: str) -> None:
         """Drop the waiting and delayed messages of a queue."""
@@ -216,6 +253,28 @@ class CorgiBroker(Broker):
                     raise QueueJoinTimeout(queue_name)
                 time.sleep(JOIN_POLL_S)
 
+    def _may_defer_result(self, message: MessageProxy) -> bool:
+        """Return whether nothing but its acknowledgement has to wait for a message's result."""
+        if not isinstance(message, _Delivery) or message.failed or private.exception_of(message) is not None:
+            return False
+        if message.received.key is not None or message.received.attempt > 1:  # the key, or the worker, is held anyway
+            return False
+        actor = self.actors.get(message.actor_name)
+        if actor is None or any(name in message.options or name in actor.options for name in _FOLLOW_UPS):
+            return False
+        if any(type(one).__module__ not in _KNOWN_MIDDLEWARE for one in self.middleware):
+            return False
+        backends = [one.backend for one in self.middleware if type(one) is Results]
+        if len(backends) != 1 or type(backends[0]) is not CorgiBackend:
+            return False
+        client = message.source.client
+        return not client.green and backends[0]._client() is client
+
+    def _wait_for_results(self, first: Callable[[], object] = lambda: None) -> None:
+        first()
+        with suppress(CorgiError):  # the client is closed, so their messages are redelivered
+            PendingResults.of(self._client()).wait()
+
     def _topic(self, queue_name: str) -> str:
         if queue_name not in self.queues:
             raise QueueNotFound(queue_name)
@@ -232,6 +291,12 @@ class _Delivery(MessageProxy):
         self.received = received
         self.source = source
         self.withdrawn = False
+        self.unstored: tuple[ResultStore, str, bytes, float] | None = None  # a deferred result, with its lifetime in s
+        self._claimed = threading.Lock()
+
+    def claim(self) -> bool:
+        """Return True only to the first caller: a thread that will run the message, or the consumer that returns it."""
+        return self._claimed.acquire(blocking=False)
 
     def start(self) -> None:
         """Skip the message if its lease ended while it waited in the worker's queue."""
@@ -252,13 +317,15 @@ class _Consumer(Consumer):
         on_close: Callable[[], object],
     ) -> None:
         self.source = source
+        self.is_stopping = False
+        self.prefetch: GrowingPrefetch | None = None
         self._endings = endings
         self._broker = broker
         self._queue_name = queue_name
         self._timeout_s = timeout_s
         self._on_close = on_close
         self._waiting: deque[Received[bytes]] = deque()
-        self._unsettled: set[int] = set()  # the deliveries that wait or run in the worker, by their id()
+        self._unsettled: dict[int, _Delivery] = {}  # those that wait or run in the worker, by their id()
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
@@ -275,20 +342,25 @@ class _Consumer(Consumer):
             return None
         delivery = _Delivery(message.copy(queue_name=self._queue_name), received, self.source)
         if not received.exhausted:
-            self._unsettled.add(id(delivery))
+            self._unsettled[id(delivery)] = delivery
             return delivery
         delivery.fail()
         delivery.stuff_exception(lost_workers(received))
         token = current_task.set(received)
-        self._broker.emit_before("nack", delivery)
-        self.nack(delivery)
-        self._broker.emit_after("nack", delivery)  # the Results middleware stores the failure
+        self._reject(delivery)  # the Results middleware stores the failure
         current_task.reset(token)
         return None
 
     def ack(self, message: MessageProxy) -> None:
-        self._unsettled.discard(id(message))
+        self._unsettled.pop(id(message), None)
         if message.withdrawn:
+            return
+        if self.prefetch is not None:
+            self.prefetch.count_finished()
+        if message.unstored is not None:
+            store, key, value, expires_s = message.unstored
+            result = PendingResult(message.received, store, key, value, expires_s, partial(self._fail_refused, message))
+            PendingResults.of(self.source.client).add(result)
             return
         error = private.exception_of(message)
         if error is not None:  # the Retries middleware has enqueued another message
@@ -297,7 +369,7 @@ class _Consumer(Consumer):
         self.source.acknowledge(message.received, is_busy=bool(self._unsettled))
 
     def nack(self, message: MessageProxy) -> None:
-        self._unsettled.discard(id(message))
+        self._unsettled.pop(id(message), None)
         if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing
             with suppress(CorgiError):
                 _store_failure(self._broker, message, ActorNotFound(message.actor_name))
@@ -306,13 +378,35 @@ class _Consumer(Consumer):
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
-            self._unsettled.discard(id(message))
+            self._unsettled.pop(id(message), None)
             self.source.settle(message.received.release)
 
     def close(self) -> None:
+        if not self.is_stopping:  # a pause; a stopping worker has waited for as long as it may
+            with suppress(CorgiError):
+                PendingResults.of(self.source.client).wait()
         self._on_close()
         self._endings.stop()
         self.source.close()
+
+    def set_prefetch(self, prefetch: int) -> None:
+        """Change the limit, and return the newest messages beyond it. This runs in the client's thread."""
+        self.source.set_prefetch(prefetch)
+        for delivery in list(self._unsettled.copy().values())[prefetch:]:
+            if delivery.claim():
+                self.requeue([delivery])
+
+    def _fail_refused(self, finished: MessageProxy, cause: CorgiError) -> None:
+        message = _Delivery(finished.copy(), finished.received, self.source)  # its thread clears its exception
+        error = RequestRefused(cause)
+        logger.error("the result of message %s was refused: %s", message.message_id, error)
+        _fail_unstored(self._broker, message, error, error)
+        self._reject(message)
+
+    def _reject(self, message: MessageProxy) -> None:
+        self._broker.emit_before("nack", message)
+        self.nack(message)
+        self._broker.emit_after("nack", message)
 
 
 class CorgiBackend(private.Backend):
@@ -346,11 +440,17 @@ class CorgiBackend(private.Backend):
             super().store_exception(message, cast("Exception", short_error(exception)), ttl)
 
     def _read_result(self, key: str, wait_s: float = 0, limit: limits.Limit = limits.REQUESTS) -> Any:
+        if not wait_s:  # otherwise the cluster reports a pending result too
+            with _translated():
+                PendingResults.of(self._client()).wait(key, limit_outside_task(limit))
         value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s), limit)
         return Missing if value is None else self.encoder.decode(value)
 
     def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         value = self.encoder.encode(result)
+        if (delivery := _deferring.get()) is not None and len(value) <= VALUE_BYTES_MAX:
+            delivery.unstored = (self._results, key, value, ttl_ms / 1000)
+            return
         _call(self._client, lambda mq: self._results.put(mq, key, value, expires_s=ttl_ms / 1000), limits.PUBLISHES)
 
 
@@ -361,6 +461,14 @@ class _Result(Enum):
     MISSING = auto()
     FAILURE = auto()
     SUCCESS = auto()
+
+
+def _process(thread: Any, process: Callable[[MessageProxy], None], message: MessageProxy) -> None:
+    """Run a message in a worker's thread, unless its consumer has returned it to the cluster."""
+    if isinstance(message, _Delivery) and not message.claim():
+        thread.work_queue.task_done()
+    else:
+        run_in_copy(process, message)
 
 
 def _record_ending(broker: Broker, ending: Ending) -> None:
@@ -411,12 +519,19 @@ def _emit(broker: Broker, middleware: list[Middleware], hook: str, message: Mess
         except Exception as error:
             logger.exception("%s of %r has failed", hook, one)
             if isinstance(one, essential) and not message.failed:
-                message.fail()
-                message.stuff_exception(exception or error)
-                with suppress(Exception):  # of any result backend; the dead letter remains
-                    _fail_following(broker, message, error)
-                    _store_failure(broker, message, exception or error)
-                message.options["store_results"] = False  # Results would overwrite a stored success
+                _fail_unstored(broker, message, error, exception or error)
+
+
+def _fail_unstored(broker: Broker, message: MessageProxy, refusal: Exception, reason: Exception) -> None:
+    """Fail a message whose retry, result or next step could not be stored."""
+    message.fail()
+    message.stuff_exception(reason)
+    token = _deferring.set(None)  # only an acknowledgement stores a deferred result
+    with suppress(Exception):  # of any result backend; the dead letter remains
+        _fail_following(broker, message, refusal)
+        _store_failure(broker, message, reason)
+    _deferring.reset(token)
+    message.options["store_results"] = False  # Results would overwrite a stored success
 
 
 def _fail_following(broker: Broker, message: Any, error: Exception) -> None:

@@ -49,6 +49,12 @@ class ResultStore:
         )
         return receipt.offset
 
+    async def put_many(self, mq: Corgi, items: Sequence[tuple[str, bytes]], *, expires_s: float) -> set[int]:
+        """Store keys and values durably. Return the indexes of the items that have failed, or are in doubt."""
+        headers = tuple(await self.headers_for(mq, expires_s) or ())
+        messages = [Message(key=key.encode(), value=value, headers=headers) for key, value in items]
+        return set((await mq.publish_many(self.topic, messages, return_errors=True)).errors)
+
     async def add(self, mq: Corgi, key: str | bytes, value: bytes, *, expires_s: float | None = None) -> bytes | None:
         """Like `put`, unless the key has a value; then return that. The read and the write are not atomic."""
         stored = await self.get(mq, key)

@@ -246,6 +246,12 @@ class TaskSource:
         if self._receiver is not None:
             self._receiver.set_prefetch(self._prefetch)
 
+    def set_prefetch(self, prefetch: int) -> None:
+        """Change the prefetch limit. A draining source takes no messages regardless."""
+        self._prefetch = min(prefetch, PREFETCH_MAX)
+        if self._receiver is not None and not (self._draining or self._closed):
+            self._receiver.set_prefetch(self._prefetch)
+
     async def close(self) -> None:
         """Store the pending settlements, and return all other messages."""
         self._closed = True
@@ -283,22 +289,22 @@ class BlockingSource:
     """A `TaskSource` in a `ProcessClient`, for any thread or greenlet."""
 
     def __init__(self, client: ProcessClient, topics: Sequence[str], prefetch: int, options: WorkerOptions) -> None:
-        self._client = client
+        self.client = client
         self._source = TaskSource(client.connection, topics, prefetch, options)
         self._settlements = Settlements(client.post)
         self._send_at = max(1, prefetch // 2)
 
     def ready(self, timeout_s: float) -> bool:
-        return self._client.wait_for(partial(self._source.ready, timeout_s))
+        return self.client.wait_for(partial(self._source.ready, timeout_s))
 
     def receive(self, limit: int, timeout_s: float) -> list[Received[bytes]]:
-        return self._client.wait_for(partial(self._source.receive, limit, timeout_s))
+        return self.client.wait_for(partial(self._source.receive, limit, timeout_s))
 
     def start(self, message: Received[bytes]) -> bool:
         """The blocking form of `start`."""
         try:
-            if self._client.green:
-                return self._client.wait_for(partial(start, message))
+            if self.client.green:
+                return self.client.wait_for(partial(start, message))
             message.start().result()
         except CorgiError:
             return False
@@ -316,12 +322,17 @@ class BlockingSource:
         may_wait = is_busy and message.key is None
         self._settlements.add(message.ack, send_at=self._send_at if may_wait else 1)
 
+    def set_prefetch(self, prefetch: int) -> None:
+        """Like `TaskSource.set_prefetch`. Call this only in the client's thread."""
+        self._send_at = max(1, prefetch // 2)
+        self._source.set_prefetch(prefetch)
+
     def drain(self) -> None:
         """Like `TaskSource.drain`. A signal handler may call this."""
         with suppress(CorgiError):
-            self._client.post(self._source.drain)
+            self.client.post(self._source.drain)
 
     def close(self) -> None:
         with suppress(CorgiError):
-            self._client.post(self._settlements.flush)
-            self._client.wait_for(self._source.close)
+            self.client.post(self._settlements.flush)
+            self.client.wait_for(self._source.close)
