@@ -1,7 +1,7 @@
 """The client's internals that the gateway and the adapters use. This module is not a public API."""
 
 from corgi.base.job_headers import RETRY_OF
-from corgi.client.admin.dead_letters import LetterIds, replay_copies
+from corgi.client.admin.dead_letters import LetterIds, NamedSelection, replay_copies
 from corgi.client.admin.error_patterns import error_pattern
 from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name
 from corgi.client.admin.job_lookup import JobQueue, Matches, is_stored_id, job_in_any_state, matches_in, search_jobs
@@ -104,6 +104,7 @@ __all__ = [
     "LeaseTerms",
     "Lender",
     "LetterIds",
+    "NamedSelection",
     "Matches",
     "OutboxJobOptions",
     "OutboxValue",

@@ -15,7 +15,7 @@ from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import one_line, plural, printable, say
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from corgi import DeadLetter, DeadLetters, Resolution
 
@@ -71,13 +71,21 @@ class _Filter:
     """Selects the letters that match all of --id, --kind and --error, and remembers the IDs that it has seen."""
 
     def __init__(self, ids: list[str] | None, kind: str | None, error: str | None) -> None:
-        from corgi.client.admin.dead_letters import LetterIds
+        from corgi.client.admin.dead_letters import LetterIds, NamedSelection
 
         if error == "":
             raise CorgiError("invalid-argument", "--error is empty", hint="omit it to select all dead letters")
         self._ids, self._kind, self._error = LetterIds.of(ids) if ids else None, kind, error
         self._unseen = set(ids or ())
-        self.select = self.matches if ids or kind is not None or error else None
+        self.select: Callable[[DeadLetter], bool] | None = self.matches if kind is not None or error else None
+        if self._ids is not None:
+            self.select = NamedSelection(self._ids, self.matches)
+
+    def among(self, letters: DeadLetters) -> AsyncIterator[DeadLetter]:
+        """Yield the unresolved letters that match."""
+        from corgi.client.admin.dead_letters import selected_letters
+
+        return selected_letters(letters, self.select)
 
     def matches(self, letter: DeadLetter) -> bool:
         names = [] if self._ids is None else self._ids.naming(letter)
@@ -155,9 +163,8 @@ def show(
 
     async def work() -> DeadLetter | None:
         async with connected(cluster) as mq:
-            async for letter in mq.dead_letters(topic, group=group).unresolved():
-                if chosen.matches(letter):
-                    return letter
+            async for letter in chosen.among(mq.dead_letters(topic, group=group)):
+                return letter
         return None
 
     letter = run(work())
@@ -206,9 +213,8 @@ def list_(
 
     async def work() -> list[Any]:
         async with connected(cluster) as mq:
-            letters = mq.dead_letters(topic, group=group).unresolved()
             shown = _document if output == "json" else _row
-            return [shown(letter) async for letter in letters if chosen.matches(letter)]
+            return [shown(letter) async for letter in chosen.among(mq.dead_letters(topic, group=group))]
 
     rows = run(work())
     if output == "json":

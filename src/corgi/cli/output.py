@@ -23,6 +23,7 @@ Form = Literal["table", "json"]
 OutputOption = Annotated[Form, Parameter(name=("--output", "-o"), help="Output format.")]
 
 WIDTH_WHEN_PIPED = 200  # columns; wide enough that piped output is not truncated
+LAID_OUT_ROWS_MAX = 200  # rich needs 0.3 ms for each row, so longer tables are only padded, and never wrapped
 
 
 def print_json(document: object) -> None:
@@ -54,7 +55,26 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, tit
     console = stdout_console()
     if title:
         console.print(Text(title, style="bold"))
-    console.print(_table(columns, rows))
+    cells = [[printable(str(cell)) for cell in row] for row in rows]
+    if len(cells) <= LAID_OUT_ROWS_MAX or any(len(row) != len(columns) or "\n" in "".join(row) for row in cells):
+        console.print(_table(columns, cells))
+        return
+    header, *lines = _padded(columns, cells)
+    console.print(Text(header, style="bold"), soft_wrap=True)
+    print("\n".join(lines), flush=True)
+
+
+def _padded(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return the header and the rows as lines with aligned columns."""
+    from rich.cells import cell_len
+
+    padded = []
+    for column, *cells in zip(columns, *rows, strict=True):
+        texts = [column.lstrip(">"), *cells]
+        widths = [len(text) if text.isascii() else cell_len(text) for text in texts]
+        widest, pad = max(widths), str.rjust if column.startswith(">") else str.ljust
+        padded.append([pad(text, widest + len(text) - width) for text, width in zip(texts, widths, strict=True)])
+    return ["  ".join(line).rstrip() for line in zip(*padded, strict=True)]
 
 
 @contextmanager

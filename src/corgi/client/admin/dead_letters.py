@@ -18,7 +18,7 @@ The letters of a topic with a ``redrive_topic`` are stored there; see ``redriven
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -32,6 +32,7 @@ from corgi.base.job_headers import expiry_of
 from corgi.base.job_results import token_of
 from corgi.base.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
 from corgi.base.limits import TOPIC_NAME_MAX
+from corgi.base.offset_ranges import committed, union
 from corgi.base.records import RecordFields
 from corgi.base.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
@@ -62,6 +63,7 @@ CHUNK_BYTES = 512 * 1024
 PAGE_LETTERS_MAX = 10_000
 FETCH_BYTES = 128 * 1024
 RESOLVED_RANGES_MAX = BOOKKEEPER_SLICES_MAX * RANGES_MAX  # in a partition
+NEIGHBOURS = 16  # offsets that are read on each side of a named letter, to resolve the transaction markers among them
 
 
 class DeadLetter(Message[bytes], gc=False):
@@ -137,6 +139,44 @@ class LetterIds(NamedTuple):
         """Return those that name this letter."""
         return self.by_id_or_token.get(letter.id, []) + self.by_id_or_token.get(token_of(letter.headers), [])
 
+    def spans(self) -> dict[int, range] | None:
+        """Return the offsets from the first to the last letter, by partition, or None if an ID is a job's."""
+        offsets: dict[int, list[int]] = {}
+        for id_ in self.by_id_or_token:
+            if not isinstance(id_, str):
+                return None
+            with suppress(CorgiError):  # a malformed ID names no letter
+                partition, offset = numbers_in(id_, 2)
+                offsets.setdefault(partition, []).append(offset)
+        return {partition: range(min(some), max(some) + 1) for partition, some in offsets.items()}
+
+
+class NamedSelection:
+    """A selection that accepts only letters with these IDs, so that an operation need not read the others."""
+
+    def __init__(self, ids: LetterIds, select: Callable[[DeadLetter], bool]) -> None:
+        self.spans = ids.spans()
+        self._select = select
+
+    def __call__(self, letter: DeadLetter) -> bool:
+        return self._select(letter)
+
+
+class _PartialProgress(Progress):
+    """The progress of an operation that starts reading at ``first``. What precedes that stays as it is in ``whole``."""
+
+    __slots__ = ("_before", "_first")
+
+    def __init__(self, whole: Progress, first: int) -> None:
+        offset, ranges = whole.checkpoint(RESOLVED_RANGES_MAX)
+        super().__init__(first, [(max(start, first), end) for start, end in ranges if end > first])
+        self._before, self._first = committed(offset, ranges), first
+
+    def checkpoint(self, ranges_max: int = RANGES_MAX) -> tuple[int, tuple[tuple[int, int], ...]]:
+        offset, ranges = super().checkpoint(ranges_max)
+        done = union(self._before, ((self._first, offset), *ranges) if offset > self._first else ranges)
+        return (done[0][1], done[1:]) if done and done[0][0] == 0 else (0, done)
+
 
 Selection = Callable[[DeadLetter], bool]
 # Acts on a chunk, directly or in the transaction that resolves it, and returns the letters that it could not resolve.
@@ -188,13 +228,17 @@ class DeadLetters:
 
     async def unresolved(self) -> AsyncIterator[DeadLetter]:
         """Yield the letters that have not been replayed, retried or dropped."""
+        async for letter in self._candidates(None):
+            yield letter
+
+    async def _candidates(self, select: Selection | None) -> AsyncIterator[DeadLetter]:
         if (redriven := await self._redriven()) is not None:
             async for messages in redriven.chunks():
                 for message in messages:
                     yield DeadLetter.of(message)
             return
         for cursors in await self._cursors():
-            async for chunk in self._chunks(cursors.first, _progress(cursors), CHUNK_BYTES):
+            async for chunk in self._chunks(*_to_read(cursors.first, cursors, select), CHUNK_BYTES):
                 for letter in chunk:
                     yield letter
 
@@ -347,10 +391,10 @@ class DeadLetters:
         resolved = 0
         while True:
             remaining = 0
-            progress = _progress(cursors)
+            until, progress = _to_read(first, cursors, select)
             stored = list(cursors.slices)
             try:
-                async for chunk in self._chunks(first, progress, bytes_max):
+                async for chunk in self._chunks(until, progress, bytes_max):
                     chosen = chunk if select is None else [letter for letter in chunk if select(letter)]
                     count = await self._resolve_chunk(chosen, action, progress, stored)
                     resolved += count
@@ -473,6 +517,13 @@ class DeadLetters:
         return {letter.offset: one for letter, one in pairs if one is not None and _is_copy(letter, one)}
 
 
+async def selected_letters(of: DeadLetters, select: Selection | None) -> AsyncIterator[DeadLetter]:
+    """Yield the unresolved letters that a selection accepts."""
+    async for letter in of._candidates(select):
+        if select is None or select(letter):
+            yield letter
+
+
 async def replay_copies(of: DeadLetters) -> LetterCopies:
     """Return the rules of a replay, for a gateway that publishes the copies itself."""
     return LetterCopies(of._shell, await info_of(of._shell, of._topic), of._group, is_retry=False)
@@ -531,6 +582,23 @@ def _progress(cursors: LetterCursors) -> Progress:
     offset = max(cursors.first.offset, cursors.first.start)
     ranges = resolved_ranges(cursors.slices)
     return Progress(offset, [(max(first, offset), end) for first, end in ranges if end > offset])
+
+
+def _to_read(until: CursorInfo, cursors: LetterCursors, select: Selection | None) -> tuple[CursorInfo, Progress]:
+    """Return a cursor with the end, and the progress with the start, of what an operation reads in a partition.
+
+    A short backlog is read whole, which also resolves the offsets of aborted transactions anywhere in it.
+    """
+    progress = _progress(cursors)
+    spans = select.spans if isinstance(select, NamedSelection) else None
+    if spans is None:
+        return until, progress
+    if (span := spans.get(until.partition)) is None:
+        return replace(until, end=0), progress
+    if Backlog(until.partition, cursors.unresolved).size <= CHUNK_LETTERS:
+        return until, progress
+    first, end = span.start - NEIGHBOURS, min(span.stop + NEIGHBOURS, until.end)
+    return replace(until, end=end), progress if first <= progress.position else _PartialProgress(progress, first)
 
 
 def _can_record(progress: Progress, chosen: Sequence[DeadLetter]) -> bool:
