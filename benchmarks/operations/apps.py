@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import corgi
 from operations.bench import Bench, case
 from operations.calls import WORKERS, Order, count, each, pages, running
@@ -129,13 +131,15 @@ async def dead_letters(b: Bench, mq: corgi.Corgi, n: int) -> None:
 async def finding(b: Bench, mq: corgi.Corgi, n: int) -> None:
     app = corgi.App("shop")
 
-    @app.job()
+    @app.job(key_concurrency=2)
     async def bill(order: Order, job: corgi.Context) -> int:
-        return await job.wait_for("approval", int, timeout="1h") if order.number % 3 else order.number
+        return await job.wait_for("approval", int, timeout="1h") if order.number % 2 else order.number
 
     await app.run(mq, until_idle=True)
     await each(n, lambda i: bill.submit(Order(i, "ada"), key=f"k{i // 2}"))
-    await app.run(mq, until_idle=True)
+    async with running(app, mq):
+        while (await mq.queues.stats(bill.topic, **WORKERS)).waiting < n // 2:
+            await asyncio.sleep(0.1)
     await b.call("find: jobs of a key", lambda: bill.jobs(key="k7"))
     await b.call("find: waiting jobs", lambda: bill.jobs(state="waiting"))
     await b.call("find: jobs in any state", bill.jobs)
