@@ -4,11 +4,12 @@
     python benchmarks/peers.py --install --write     also record it, and update the README and the performance page
     python benchmarks/peers.py --install --peers nats,redis --tests throughput,small,latency,jobs,gap
     python benchmarks/peers.py --install --peers job-systems --systems celery,dramatiq
-    python benchmarks/peers.py --install --peers dbos --rounds 5
+    python benchmarks/peers.py --install --peers dbos,restate --rounds 5
 
 The peer "job-systems" runs Celery, Dramatiq and Taskiq on Corgi and on Redis, and the SDK beside arq, SAQ and BullMQ.
 It needs redis-server, and has its own workload (benchmarks/job_systems). The peer "dbos" runs flows of three steps,
-and needs PostgreSQL (benchmarks/flow_systems). The rest of this text is about the others.
+and needs PostgreSQL. The peer "restate" runs five kinds of flows, and needs npm for --install. Both are in
+benchmarks/flow_systems. The rest of this text is about the others.
 
 Only Corgi and one peer run at a time. Kafka first works alone for --compile-minutes, because its JVM compiles for so
 long. For each workload, both then warm up until their rounds agree, and take turns.
@@ -70,6 +71,7 @@ from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
 from benchmarks.brokers.turns import ROOT, Client, Plan, Turns
+from benchmarks.flow_systems import restate_rounds
 from benchmarks.flow_systems import rounds as flow_rounds
 from benchmarks.job_systems import catalog, rounds, tables
 
@@ -110,7 +112,7 @@ def main() -> None:
     try:
         if options.install:
             packages.install(options.peers)
-        own = {JOB_SYSTEMS: compare_jobs, flow_rounds.DBOS: compare_flows}
+        own = {JOB_SYSTEMS: compare_jobs, flow_rounds.DBOS: compare_flows, restate_rounds.RESTATE: compare_restate}
         measured = [own[peer](options) if peer in own else compare(peer, options, packages) for peer in options.peers]
     except (subprocess.CalledProcessError, PeerError) as error:
         sys.exit(f"error: {error}")
@@ -145,7 +147,7 @@ def write_jobs(root: Path, recorded: results.Run) -> None:
 def arguments() -> argparse.ArgumentParser:
     """Build the argument parser."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    peers = [JOB_SYSTEMS, flow_rounds.DBOS, *PEERS]
+    peers = [JOB_SYSTEMS, flow_rounds.DBOS, restate_rounds.RESTATE, *PEERS]
     systems = list(dict.fromkeys(system.key for system in catalog.SYSTEMS))
     parser.add_argument("--peers", type=names_of(peers), default=RECORDED, help="of " + ",".join(peers))
     parser.add_argument("--systems", type=names_of(systems), default=[], help="only these of " + ",".join(systems))
@@ -272,6 +274,18 @@ def compare_flows(options: argparse.Namespace) -> bool:
         tell("DBOS is left out: it is not here; --install fetches it")
         return False
     print(*flow_rounds.compare(options.rounds, options.seconds, packages, tell), sep="\n", flush=True)
+    return True
+
+
+def compare_restate(options: argparse.Namespace) -> bool:
+    """Make one run of Corgi and Restate. Return False if that is missing. Raises PeerError."""
+    packages = options.packages.resolve()
+    if options.install and shutil.which("npm"):
+        restate_rounds.install(packages)
+    if not restate_rounds.is_installed(packages):
+        tell("Restate is left out: it is not here; --install fetches it, with npm")
+        return False
+    print(*restate_rounds.compare(options.rounds, options.seconds, packages, tell), sep="\n", flush=True)
     return True
 
 

@@ -1,1 +1,1 @@
-"""Flows of three steps on Corgi and on DBOS, for ``peers.py --peers dbos``."""
+"""Flows on Corgi and its peers, for ``peers.py --peers dbos`` and ``peers.py --peers restate``."""

@@ -25,11 +25,11 @@ DBOS_CALLERS = (2, 8, 32)
 Flow = Callable[[int], Awaitable[int]]
 
 
-async def rate_of(flow: Flow, callers: int, seconds: float) -> float:
+async def rate_of(flow: Flow, callers: int, seconds: float, added: int = 3) -> float:
     async def call() -> int:
         count = 0
         while time.perf_counter() < began + seconds:
-            assert await flow(count) == count + 3
+            assert await flow(count) == count + added
             count += 1
         return count
 
@@ -37,9 +37,9 @@ async def rate_of(flow: Flow, callers: int, seconds: float) -> float:
     return sum(await asyncio.gather(*[call() for _ in range(callers)])) / (time.perf_counter() - began)
 
 
-async def p50_ms_of(flow: Flow) -> float:
+async def p50_ms_of(flow: Flow, count: int = TIMED_FLOWS) -> float:
     times = []
-    for number in range(TIMED_FLOWS):
+    for number in range(count):
         began = time.perf_counter()
         await flow(number)
         times.append(time.perf_counter() - began)

@@ -43,11 +43,16 @@ def compare(count: int, seconds: float, packages: Path, report: Callable[[str], 
             rounds[name].append(_measure(name, seconds, packages))
             report(f"{name}: {', '.join(f'{key} {one:.4g}' for key, one in rounds[name][-1].items())}")
     version = next((packages / DBOS).glob("dbos-*.dist-info")).name.removesuffix(".dist-info")
-    lines = [f"Flows of three steps, against {version}:"]
+    return [f"Flows of three steps, against {version}:", *ratio_lines(rounds, DBOS)]
+
+
+def ratio_lines(rounds: dict[str, list[Figures]], peer: str) -> list[str]:
+    """Return the medians of each system's rounds, and those of its ratios to the peer within a round."""
+    lines = []
     for key in ("flows_per_s", "p50_ms"):
-        theirs = [figures[key] for figures in rounds[DBOS]]
-        lines.append(f"{key}, {DBOS}: {median(theirs):.4g}")
-        for name in (CORGI, CORGI_THREE):
+        theirs = [figures[key] for figures in rounds[peer]]
+        lines.append(f"{key}, {peer}: {median(theirs):.4g}")
+        for name in [name for name in rounds if name != peer]:
             ours = [figures[key] for figures in rounds[name]]
             ratios = [own / other for own, other in zip(ours, theirs, strict=True)]
             spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
@@ -55,9 +60,14 @@ def compare(count: int, seconds: float, packages: Path, report: Callable[[str], 
     return lines
 
 
+def environment_with(packages: Path | None) -> dict[str, str]:
+    """Return the environment of a process that imports the benchmarks, and a peer's packages."""
+    paths = [str(packages or ""), str(ROOT), os.environ.get("PYTHONPATH", "")]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+
+
 def _measure(name: str, seconds: float, packages: Path) -> Figures:
-    paths = [str(packages / DBOS) * (name == DBOS), str(ROOT), os.environ.get("PYTHONPATH", "")]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    environment = environment_with(packages / DBOS if name == DBOS else None)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corgi-flows-")))
         url = (
