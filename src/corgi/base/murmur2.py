@@ -9,6 +9,7 @@ _M = 0x5BD1E995
 _MASK = 0xFFFF_FFFF
 _WORDS = [struct.Struct(f"<{count}I").unpack_from for count in range(64)]
 CACHED_KEYS_MAX = 65_536  # keys repeat, and a cache hit takes 0.05 µs against 2 µs to hash a short key
+CACHED_KEY_BYTES_MAX = 4 * 1024 * 1024  # of all keys in one cache
 
 
 def murmur2(data: bytes) -> int:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32
 
-from corgi.base.murmur2 import CACHED_KEYS_MAX, murmur2
+from corgi.base.murmur2 import CACHED_KEY_BYTES_MAX, CACHED_KEYS_MAX, murmur2
 
 DEFAULT = "murmur2"
 _FNV_OFFSET_BASIS = 0x811C_9DC5
@@ -60,16 +60,19 @@ def partition_of(key: bytes, partitions: int, partitioner: str) -> int:
 class KeyedPartitions(dict[bytes, int]):
     """A mapping from key to partition that caches recently used keys."""
 
-    __slots__ = ("_hash_of", "count", "partitioner")
+    __slots__ = ("_hash_of", "_key_bytes", "count", "partitioner")
 
     def __init__(self, count: int, partitioner: str) -> None:
         super().__init__()
         self.count = count
         self.partitioner = partitioner
         self._hash_of = PARTITIONERS[partitioner].hash_of
+        self._key_bytes = 0
 
     def __missing__(self, key: bytes) -> int:
-        if len(self) >= CACHED_KEYS_MAX:
+        self._key_bytes += len(key)
+        if len(self) >= CACHED_KEYS_MAX or self._key_bytes > CACHED_KEY_BYTES_MAX:
             self.clear()
+            self._key_bytes = len(key)
         partition = self[bytes(key)] = 0 if self.count == 1 else self._hash_of(key) % self.count
         return partition

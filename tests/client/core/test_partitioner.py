@@ -13,6 +13,7 @@ import corgi
 from corgi.base import partitioners
 from corgi.base.murmur2 import murmur2
 from corgi.base.partitioners import DEFAULT, KeyedPartitions, partition_of
+from corgi.client.core.slices import KeyedSlices
 
 
 # From org.apache.kafka.common.utils.UtilsTest.testMurmur2, as Java's signed integers.
@@ -70,6 +71,13 @@ def test_remembered_keys_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert partitions[key] == partition_of(key, 7, DEFAULT)
         assert partitions[key] == partition_of(key, 7, DEFAULT)
         assert len(partitions) <= 10
+
+
+def test_remembered_keys_are_bounded_in_bytes() -> None:
+    for cache in (KeyedPartitions(7, "crc32"), KeyedSlices(1)):
+        for number in range(100):
+            assert cache[bytes([number]) * 60_000] >= 0
+        assert 0 < sum(map(len, cache)) <= partitioners.CACHED_KEY_BYTES_MAX
 
 
 # The partitions of the keys below among 7, 12 and 1,000, as librdkafka's and sarama's default partitioners chose them.
