@@ -112,8 +112,9 @@ class PendingQuery:
         self.left -= 1
         if not self.left and not self.over:
             self.over = True
-            if self.forget is not None:
-                self.forget()
+            forget, self.forget = self.forget, None  # it refers to this query, and so to the rows
+            if forget is not None:
+                forget()
             self._done(self.results)
 
 

@@ -56,11 +56,13 @@ async def ask(
         raise CorgiError("invalid-argument", f"the request cannot be encoded: {error}") from None
     except CorgiError as error:  # a node would close the connection, failing all other requests on it
         raise CorgiError("invalid-argument", f"invalid {type(message).__name__} request: {error.message}") from None
-    future: asyncio.Future[tuple[Answer, PendingRequest]] = shell.loop.create_future()
+    future: asyncio.Future[None] = shell.loop.create_future()
+    outcome: list[tuple[Answer, PendingRequest]] = []  # the request refers to this list, so it must not stay in it
 
     def done(asked: PendingRequest, answer: Answer, _: memoryview) -> None:
         if not future.done():
-            future.set_result((answer, asked))
+            outcome.append((answer, asked))
+            future.set_result(None)
 
     call = current_call() if is_write(message, payload) else None
     if call is not None:
@@ -68,11 +70,15 @@ async def ask(
     shell.core.ask(
         message, done, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside, patient=patient
     )
-    answer, asked = await future
+    await future
+    answer, asked = outcome.pop()
     if call is not None:
         call.finished(asked, answer, answer if isinstance(answer, CorgiError) else error_in(answer))
     if isinstance(answer, CorgiError):
-        raise answer
+        try:
+            raise answer
+        finally:
+            del answer  # its traceback refers to this frame, which has the request
     return answer, asked
 
 

@@ -89,7 +89,6 @@ class Inquiry:
         self._consumers = part.log.settings.results_group
         self._results = results
         self._request = request
-        self._sources = Sources(host, readers, self._group, part.log, results, request.values, self._search_copies)
         self._ended: dict[int, JobReport] = {}
         self._progress: dict[int, bytes | None] = {}
         self._progress_read_to = -1
@@ -101,6 +100,12 @@ class Inquiry:
         self._foreign = {index for index, job in self.unfinished.items() if job.scope not in ("", self._scope)}
         for index in self._foreign:
             self.unfinished[index] = replace(self.unfinished[index], expires_ms=-1)
+
+    @property
+    def _sources(self) -> Sources:
+        """Not stored, because that reference cycle would keep the results until the garbage collector runs."""
+        log, values = self._part.log, self._request.values
+        return Sources(self._host, self._readers, self._group, log, self._results, values, self._search_copies)
 
     @property
     def has_news(self) -> bool:

@@ -406,6 +406,7 @@ class HandlerRunner:
         if returned is not None and results is None and self._ends_for_results(returned, (message,)):
             return
         succeeded = self._finish(attempt, message, copy, error, acknowledges=results is None)
+        del error  # its traceback refers to this frame, and that cycle would keep the handler's values
         if attempt.task.cancelling():
             await self._absorb_cancellation(attempt.task)
         if succeeded and results is not None:

@@ -56,10 +56,11 @@ def _names_in(document: Any) -> Iterator[str]:
 
 
 def _with_fields(value: bytes, fields: frozenset[str] | None) -> bytes:
-    def reduced(document: Any) -> Any:
-        if isinstance(document, dict):
-            return {name: reduced(member) for name, member in document.items() if name in (fields or ())}
-        return list(map(reduced, document)) if isinstance(document, list) else document
-
     document = None if fields is None else _document(value)
-    return value if document is None else msgspec.json.encode(reduced(document))
+    return value if document is None else msgspec.json.encode(_reduced(document, fields or frozenset()))
+
+
+def _reduced(document: Any, fields: frozenset[str]) -> Any:
+    if isinstance(document, dict):
+        return {name: _reduced(member, fields) for name, member in document.items() if name in fields}
+    return [_reduced(member, fields) for member in document] if isinstance(document, list) else document

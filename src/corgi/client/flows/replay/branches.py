@@ -134,7 +134,10 @@ class Watched(Coroutine[Any, Any, Any]):
         return self._resume(self._coroutine.send, value)
 
     def throw(self, *error: Any) -> Any:
-        return self._resume(self._coroutine.throw, error[1] if len(error) > 1 and error[1] is not None else error[0])
+        try:
+            return self._resume(self._coroutine.throw, error[1 if len(error) > 1 and error[1] is not None else 0])
+        finally:
+            del error  # its traceback keeps this frame
 
     def close(self) -> None:
         self._coroutine.close()
