@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId
 from corgi.base.job_results import supplement_in
@@ -80,14 +81,33 @@ class NewestMessages:
         index = yield from self._index(group, log, end, task)
         last_batch: LastBatch = {}
         found: list[KeyRecord | None] = []
+        neighbours: dict[bytes | None, int] = {}  # the last offset of each key in ``batch``
+        batch: dict[int, DecodedRecord] = {}  # the committed one in which a search has ended last
         size = 0
         for key in keys:
-            records = yield from self._newest(index, group, key, end, last_batch, task)
+            one = batch.get(offset := neighbours.get(key, -1))
+            if one is not None and one.value is not None and self._is_newest(index, group, key, offset, end):
+                records = [KeyRecord(offset, one.timestamp, one.value, tuple(one.headers))]
+                if not len(found) % CANDIDATES_PER_LOOKUP:
+                    yield LOOKUP_COST
+            else:
+                records = yield from self._newest(index, group, key, end, last_batch, task)
+                if len(found) + 1 < len(keys) and (latest := next(iter(last_batch.values()), batch)) is not batch:
+                    batch, neighbours = latest, {record.key: at for at, record in latest.items()}
             found.append(records[0] if records else None)
             size += sum([len(one.value or b"") + len(supplement_in(one.headers)) for one in records])
             if size >= bytes_max:
                 break
         return found
+
+    def _is_newest(self, index: KeyIndex, group: GroupId, key: bytes, offset: int, end: int) -> bool:
+        """Return whether a committed message is certainly its key's last. That is much cheaper than a search."""
+        if not (index.log.start <= offset < end and self._indexes.of(group, index.log) is index):
+            return False
+        try:
+            return not any(index.find(name, offset + 1, end, 1)[0] for name in index.names_of_key(key))
+        except UnreadableRun:  # the search reports it
+            return False
 
     def _newest(
         self, index: KeyIndex, group: GroupId, key: bytes, end: int, last_batch: LastBatch, task: Task
