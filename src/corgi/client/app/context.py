@@ -353,7 +353,7 @@ class BlockingContext:
             return cast("R", checkpoints.run_directly(name, database, work, arguments))
         caller, key = Caller(), self._context.idempotency_key(name)
         operation = self._context._operations.transaction(name, database, work, arguments, options, key, caller.run)
-        return cast("R", attempt.threads.perform(operation, caller))
+        return cast("R", attempt.perform(operation, caller))
 
     def gather(self, *branches: Callable[[], R]) -> list[R]:
         """Call each function in its own thread. Return their values, or raise the first one's error."""
@@ -441,7 +441,7 @@ class BlockingContext:
         if self._context._attempt is None:
             with concurrent.futures.ThreadPoolExecutor(1) as pool:  # the caller's thread may have an event loop
                 return pool.submit(asyncio.run, operation).result()
-        return self._context._attempt.threads.perform(operation, caller or Caller())
+        return self._context._attempt.perform(operation, caller or Caller())
 
 
 def _list_of(function: Callee[V, R], items: Items[V], priority: int | None) -> Call:

@@ -35,6 +35,8 @@ class Journal:
         new_paths: The PATCH entries that have chosen the new path.
         run: As in ``FlowState``, like ``forgiven`` and ``format``.
         has_threads: Whether a suspension has overlooked a thread of the function.
+        vain_lingerings: How often in a row the flow has lingered, and had to be suspended after all (``idleness``).
+        lingers_from: The ``count`` from which it may linger again.
     """
 
     def __init__(self, token: bytes) -> None:
@@ -45,7 +47,7 @@ class Journal:
 
     def restart(self, born_ms: int, life: int) -> None:
         self.born_ms, self.life, self.own_token = born_ms, life, flows.token_of_life(self.token, life)
-        self.saga = 0
+        self.saga = self.vain_lingerings = self.lingers_from = 0
         self.actions: list[Entry] = []
         self.new_paths: list[Entry] = []
         self.count = self.arrivals = self.steps = self.size = 0

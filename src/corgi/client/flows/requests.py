@@ -36,19 +36,21 @@ def id_of_value(dedup_id: object) -> str:
     return dedup_id
 
 
-async def read_flow(shell: Shell, address: JobAddress) -> tuple[Journal, ReadFlowReply]:
-    """Return a job's journal without its values, and the last reply."""
+async def read_flow(shell: Shell, address: JobAddress, journal: Journal) -> ReadFlowReply:
+    """Add the entries that a job's journal lacks, without their values, and return the last reply."""
     route = await route_of(shell, address.topic)
-    journal = Journal(address.query.token)
     while True:
         request = ReadFlow(route.topic, address.partition, journal.token, journal.count)
         reply = await ask_for(shell, request, ReadFlowReply, group=int(route.groups[address.partition]))
-        if reply.flow is not None and reply.flow.born_ms != journal.born_ms:  # the flow may have continued as new
+        if reply.flow is None:
+            journal.restart(0, 0)
+            return reply
+        if reply.flow.born_ms != journal.born_ms or reply.flow.count < journal.count:  # it may have continued as new
             journal.restart(reply.flow.born_ms, reply.flow.life)
-        for entry in reply.flow.entries if reply.flow is not None and reply.flow.first == journal.count else ():
+        for entry in reply.flow.entries if reply.flow.first == journal.count else ():
             journal.add(entry)
-        if reply.flow is None or journal.count >= reply.flow.count:
-            return journal, reply
+        if journal.count >= reply.flow.count:
+            return reply
 
 
 async def send_value(shell: Shell, address: JobAddress, name: str, value: object, dedup_id: str | None = None) -> bool:

@@ -13,8 +13,9 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
-from corgi.client.flows.listing import JobStep, listed
-from corgi.client.flows.requests import read_flow, send_value
+from corgi.client.flows.listing import JobStep
+from corgi.client.flows.requests import send_value
+from corgi.client.flows.step_reader import StepReader
 from corgi.client.results.ids import ANY_PARTITION, JobAddress
 from corgi.client.results.watch import JobWatch, Report, ask_about
 from corgi.client.transport.requests import ask_for, route_of
@@ -128,7 +129,8 @@ class SubmittedJob(Generic[R]):
         """Return the job's current state and progress, without waiting for it to end."""
         if not await self._is_known():
             return JobStatus("unknown")
-        return await self._status_of(await self._watch.report(self._with_progress(), wait=False), None)
+        report = await self._watch.report(self._with_progress(), wait=False)
+        return await self._status_of(report, None, StepReader(self._watch.shell))
 
     async def follow(self, timeout: Duration | None = "1m") -> AsyncIterator[JobStatus]:
         """Yield the job's current status, then each newer progress, and finally its ending.
@@ -146,14 +148,14 @@ class SubmittedJob(Generic[R]):
                     self._located = await self._watch.await_location(self._located)
             except TimeoutError:
                 raise self._timeout() from None
-        address = self._with_progress()
+        address, reader = self._with_progress(), StepReader(self._watch.shell)
         report = await self._watch.report(address, wait=False)
-        status = await self._status_of(report, None)
+        status = await self._status_of(report, None, reader)
         yield status
         while not status.ended:
             address = address._replace(query=report.job.query or address.query)
             report = await self._wait(address, _deadline(self._watch.shell, timeout))
-            status = await self._status_of(report, status.progress)
+            status = await self._status_of(report, status.progress, reader)
             yield status
 
     @write_call
@@ -175,15 +177,15 @@ class SubmittedJob(Generic[R]):
         shell = self._watch.shell
         return await send_value(shell, await known_address(shell, self._located), name, value, dedup_id)
 
-    async def _status_of(self, report: Report, progress: object) -> JobStatus:
+    async def _status_of(self, report: Report, progress: object, reader: StepReader) -> JobStatus:
         status = _status_of(report.job, progress)
         if not report.has_steps:
             return status
-        journal, reply = await read_flow(self._watch.shell, self._located)
-        status = replace(status, steps=listed(journal, has_ended=status.ended))
-        if status.ended or not (journal.is_undoing or reply.is_waiting):
+        await reader.refresh(self._located, has_ended=status.ended)
+        status = replace(status, steps=reader.steps)
+        if status.ended or not (reader.is_undoing or reader.is_waiting):
             return status
-        return replace(status, state="undoing" if journal.is_undoing else "waiting")
+        return replace(status, state="undoing" if reader.is_undoing else "waiting")
 
     @write_call
     async def cancel(self) -> bool:

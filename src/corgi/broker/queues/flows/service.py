@@ -23,6 +23,7 @@ from corgi.broker.access.permissions import awaits_jobs, manages
 from corgi.broker.queues.flows import edits, sleeps, values
 from corgi.broker.queues.flows.journals import READ_BYTES, RECORD_BYTES, Journals, Round
 from corgi.broker.queues.flows.leader import RETRY_S, FlowLeader, Tools
+from corgi.broker.queues.flows.outlines import Outlines, is_large
 from corgi.broker.queues.flows.records import Head
 from corgi.broker.queues.flows.sagas import SagaGate, cancel_open_sagas
 from corgi.broker.queues.partition import Partition
@@ -40,7 +41,6 @@ from corgi.wire import flow_messages as f
 from corgi.wire.outcome_messages import JobQuery
 
 START_S = 3.0  # for which a request waits while the partition's flows are being loaded
-_WITH_PUBLIC_VALUES = (EntryKind.CALL, EntryKind.SUBMITTED)  # but the digest of a call's arguments is private
 Key = tuple[TopicId, int]
 
 
@@ -77,6 +77,7 @@ class Flows(Service):
         self._starting: dict[Key, float] = {}  # with the time at which to load its flows
         self._leaders: dict[GroupId, dict[Key, FlowLeader]] = {}
         self._sagas = SagaGate()
+        self._outlines = Outlines()
         tools.led.when_ended.append(self._ended)
         tools.endings.sparing = self.sparing
 
@@ -106,6 +107,10 @@ class Flows(Service):
             for flow, head in zip(message.flows, heads, strict=True):
                 states.append(replace(await _state_of(journals, flow, head, now_ms, room), format=newest_format))
                 room -= sum([one.size + len(one.text) for one in states[-1].entries])
+                if isinstance(head, Head) and is_large(head):
+                    own = [replace(entry, time_ms=now_ms) for entry in flow.entries]
+                    self._outlines.add(journals, flow.token, head, head.count - len(own), own)
+                    self._outlines.add(journals, flow.token, head, states[-1].first, states[-1].entries)
         return f.UpdateFlowsReply(OK, "", tuple(states), self._host.wall_ms())
 
     @handles(f.SubmitChildren, permission=_may_submit, messaging=True)
@@ -208,8 +213,7 @@ class Flows(Service):
             head = (await journals.heads([message.token]))[message.token]
             if head is None:
                 return f.ReadFlowReply(OK, is_busy=is_busy)
-            entries = await journals.entries(message.token, message.first, head.count)
-            state = _state(head, message.first, list(map(_public_part, entries)))
+            state = _state(head, message.first, await self._outlines.read(journals, message.token, head, message.first))
             tries = self._tools.led.settled(part, part.log.settings.results_group).tries
             now_ms = self._host.elapsed_ms(part.group)
             is_postponed = head.offset in tries and tries[head.offset].state_at(now_ms) == "waiting"
@@ -419,11 +423,6 @@ async def _state_of(
     if first + len(entries) == own_from:
         entries += [replace(one, value=None, supplement=b"", time_ms=now_ms) for one in flow.entries]
     return _state(head, first, entries)
-
-
-def _public_part(entry: Entry) -> Entry:
-    entry = replace(entry, supplement=b"")
-    return replace(entry, state="") if entry.kind in _WITH_PUBLIC_VALUES else replace(entry, value=None)
 
 
 def _state(head: Head, first: int, entries: list[Entry]) -> f.FlowState:

@@ -26,7 +26,7 @@ from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.flows.replay import older_code
 from corgi.client.flows.replay.branches import Branch, Branches, outside_branches
 from corgi.client.flows.replay.errors import StepError, as_final, leaves
-from corgi.client.flows.replay.idleness import Idleness
+from corgi.client.flows.replay.idleness import EndedIdleness, Idleness
 from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
 from corgi.client.flows.replay.turns import Turns, Wait
@@ -109,7 +109,7 @@ class Flow:
         self._runner = runner
         self._attempt = attempt
         self._task = task
-        self._idleness = Idleness(self, updates, runner, attempt)
+        self._idleness: Idleness | EndedIdleness = Idleness(self, updates, runner, attempt)
         self.turns = Turns(self._loop, branches, self.journal, self._is_reached, self._idleness)
         self._setbacks = Setbacks()
         self._listed: dict[str, Entry] | None = None  # the failures to retry, once the journal is read
@@ -517,6 +517,8 @@ class Flow:
     def end(self, *, is_postponed: bool) -> None:
         self.turns.close()
         self._idleness.close()
+        self._idleness = EndedIdleness()
+        self.turns.detach(self._idleness)
         self._setbacks.clear()
         self.branches.close()
         self._task = self.failure = self.turns.stopper = None

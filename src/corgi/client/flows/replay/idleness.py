@@ -3,6 +3,9 @@
 It is *suspended* on proof that none of its branches can continue unaided: it reports its waits to the leader.
 If that brings no news, its function is interrupted and its job postponed. Otherwise it *stays*: it lends out its slot,
 and asks the leader for news.
+
+A replay takes time in proportion to the journal. So a long flow that waits for one child, or for a moment, first
+*lingers*: it keeps its slot for up to LINGER_MS, and is suspended only if nothing happens in that time.
 """
 
 from __future__ import annotations
@@ -25,6 +28,9 @@ RECHECK_S = 86_400.0  # after which a caller checks that its children still exis
 FOLLOW_PAUSE_S = 0.05
 UNANSWERED_PAUSE_S = 1.0  # between two requests that have brought no news
 LEND_AFTER_S = 0.05  # a branch between two steps need not compete for its slot
+LINGER_MS = 100
+LINGERING_ENTRIES = 32  # a shorter journal is replayed quickly
+PAUSE_DOUBLINGS_MAX = 8  # after lingering in vain, a flow does without it for exponentially more entries
 
 
 class IdleFlow(Protocol):
@@ -42,6 +48,22 @@ class IdleFlow(Protocol):
     async def update(self, *, awaits: int = 0) -> None: ...
 
     def interrupt(self, reason: Exception, *, hides_errors: bool = False) -> None: ...
+
+
+class EndedIdleness:
+    """That of an attempt that has ended. It does not refer to the flow, whose values are therefore freed at once."""
+
+    def idle(self, *, is_proven: bool) -> None: ...
+
+    def has_slot(self) -> bool:
+        return True
+
+    def follow_journal(self) -> None: ...
+
+    async def is_idle(self) -> bool:
+        return False
+
+    def close(self) -> None: ...
 
 
 class Idleness:
@@ -92,6 +114,7 @@ class Idleness:
     def close(self) -> None:
         if self._following is not None:
             self._following.cancel()
+            self._following = None
         if self._reclaimed is not None or not self.has_slot():
             self._reclaimed.remove_done_callback(self._continue)  # type: ignore[union-attr]
 
@@ -136,12 +159,38 @@ class Idleness:
             while self._is_proven and turns.changes == self._idle_at:
                 proven_at, known = self._idle_at, self._flow.journal.count
                 await self._flow.store_decisions()
+                if self._should_linger() and await self._lingered(proven_at):
+                    continue
                 await self._flow.update(awaits=self._awaited())
                 if turns.changes == proven_at and self._flow.journal.count == known:
                     self._flow.interrupt(Waiting(self._postponement_s()))
                     return
         finally:
             self._suspending = None
+
+    def _should_linger(self) -> bool:
+        journal, waits = self._flow.journal, self._flow.turns.waits
+        if journal.count < max(LINGERING_ENTRIES, journal.lingers_from) or len(waits) != 1:
+            return False
+        (wait,) = waits.values()
+        may_end_soon = self._awaited() == 1 if wait.has_children else wait.due_ms < self._updates.now_ms() + LINGER_MS
+        return may_end_soon and self._runner.may_linger(self._attempt, LINGER_MS / 1000)
+
+    async def _lingered(self, proven_at: int) -> bool:
+        """Wait briefly for an entry, and return whether anything has happened. The timeout restarts, as in a replay."""
+        flow, journal = self._flow, self._flow.journal
+        known = journal.count
+        self._runner.restart_timeout(self._attempt)
+        count = await self._updates.await_entry(flow.job, known, is_idle=True, wait_ms=LINGER_MS)
+        if count > journal.count:
+            self._runner.restart_timeout(self._attempt)
+            await flow.update()
+        if flow.turns.changes != proven_at:
+            journal.vain_lingerings = 0
+            return True
+        journal.vain_lingerings = min(journal.vain_lingerings + 1, PAUSE_DOUBLINGS_MAX)
+        journal.lingers_from = known + 2**journal.vain_lingerings
+        return False
 
     def evict(self, limit_s: float) -> None:
         """End a staying attempt. Its function may take that for an error, which then does not count."""

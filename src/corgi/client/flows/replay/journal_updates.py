@@ -37,7 +37,7 @@ from corgi.wire.flow_messages import (
 
 REQUEST_BYTES = 768 * KIB
 ENTRY_BYTES = 256  # besides its value, its name and its text; also its share of a kept journal's memory
-KEPT_BYTES = 32 * MIB
+KEPT_BYTES = 32 * MIB  # besides the latest journal that is larger than this by itself
 POSTPONED_S = 1.0  # after which the leader has stored a postponement
 Place = tuple[str, int]  # a topic and a partition
 
@@ -76,6 +76,7 @@ class JournalUpdates:
         self._senders: set[asyncio.Task[None]] = set()
         self._kept: dict[bytes, tuple[Journal, int]] = {}  # each with its size; the oldest comes first
         self._kept_bytes = 0
+        self._oversized = b""  # the token of that journal, whose size does not count
         self._history = shell.core.routing.history
         self._skew_ms = 0.0
 
@@ -88,12 +89,17 @@ class JournalUpdates:
             self._history, self._kept, self._kept_bytes, self.marks = self.shell.core.routing.history, {}, 0, {}
         journal, size = self._kept.pop(token) if token in self._kept else (Journal(token), 0)
         self._kept_bytes -= size
+        if token == self._oversized:
+            self._oversized = b""
         return journal
 
     def keep(self, journal: Journal) -> None:
         """Keep the journal of a job that waits, so that its next attempt here reads only the new entries."""
         self.journal_of(journal.token)
         size = journal.size + (journal.count + 4) * ENTRY_BYTES
+        if size > KEPT_BYTES:
+            self._kept.pop(self._oversized, None)
+            self._oversized, size = journal.token, 0
         self._kept[journal.token] = journal, size
         self._kept_bytes += size
         while self._kept_bytes > KEPT_BYTES:
@@ -115,9 +121,9 @@ class JournalUpdates:
         """Return a job's state without its entries, or None if it has no journal. This creates nothing."""
         return await self._read(job, 2 * ENTRIES_MAX, 0, is_idle=False)
 
-    async def await_entry(self, job: Delivered[bytes], known: int, *, is_idle: bool) -> int:
+    async def await_entry(self, job: Delivered[bytes], known: int, *, is_idle: bool, wait_ms: int = WAIT_MS_MAX) -> int:
         """Return the number of a journal's entries, once it exceeds this one or some time has passed."""
-        state = await self._read(job, known, WAIT_MS_MAX, is_idle=is_idle)
+        state = await self._read(job, known, wait_ms, is_idle=is_idle)
         return 0 if state is None else state.count
 
     def wake_soon(self, job: Delivered[bytes]) -> None:
@@ -136,7 +142,8 @@ class JournalUpdates:
             route = await route_of(self.shell, job.topic)
             request = ReadFlow(route.topic, job.partition, token_of_flow(job), first, wait_ms, is_idle)
             group = int(route.groups[job.partition])
-            return await ask_for(self.shell, request, ReadFlowReply, group=group, timeout_s=wait_ms / 500)
+            timeout_s = WAIT_MS_MAX / 500 if wait_ms else 0.0
+            return await ask_for(self.shell, request, ReadFlowReply, group=group, timeout_s=timeout_s)
 
         return (await outlast_outage(self.shell, ask)).flow
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from corgi.client.consume.handlers.threads import future_safe
-from corgi.client.flows.replay.transactions import django_committed, sqlalchemy_committed
+lazy from corgi.client.consume.handlers.threads import future_safe
+lazy from corgi.client.flows.replay.transactions import django_committed, sqlalchemy_committed
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 in_step: ContextVar[str] = ContextVar("corgi_step", default="")

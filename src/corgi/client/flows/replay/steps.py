@@ -19,7 +19,7 @@ from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.lives import Continuing, argument_in, begin_next_life
 from corgi.client.flows.replay.step_work import Hooks
-from corgi.client.flows.replay.threads import Threads
+from corgi.client.flows.replay.threads import Caller, Threads
 from corgi.client.flows.replay.waits import Mailbox
 from corgi.client.messages import Message
 
@@ -44,7 +44,7 @@ class Steps:
         self.loop = worker.updates.shell.loop
         self.hooks = worker.hooks
         self.branches = Branches()
-        self.threads = Threads(self.loop, self.branches, self._met_foreign_thread)
+        self.threads = Threads(self.loop, self.branches)
         self.mailboxes: dict[str, Mailbox] = {}
         self._worker = worker
         self._attempt = attempt
@@ -80,6 +80,10 @@ class Steps:
         watch_tasks(self.loop)
         coroutine = function if isinstance(function, Coroutine) else _awaited(function)
         return Watched(self.branches.root, coroutine)
+
+    def perform(self, operation: Coroutine[Any, Any, T], caller: Caller) -> T:
+        """Run an operation on the event loop, for the calling thread."""
+        return self.threads.perform(operation, caller, self._met_foreign_thread)
 
     def run_in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
         self._in_threads.add(call := self._worker.step_threads.submit(work))
@@ -123,7 +127,8 @@ class Steps:
             return returned
         if self._worker.runner.is_interrupted(self._attempt):
             raise asyncio.CancelledError
-        raise flow.interruption
+        # The flow must not hold the raised exception, whose traceback holds the flow.
+        raise Waiting(flow.interruption.delay_s) if type(flow.interruption) is Waiting else flow.interruption
 
     async def _outcome(self, function: Awaitable[object]) -> object:
         try:

@@ -68,12 +68,11 @@ class Caller:
 
 
 class Threads:
-    """Those of one attempt. ``met_foreign`` is called on the event loop for each operation of an unknown thread."""
+    """Those of one attempt."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, branches: Branches, met_foreign: Callable[[], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, branches: Branches) -> None:
         self._loop = loop
         self._branches = branches
-        self._met_foreign = met_foreign
         self._known: dict[threading.Thread, Branch] = {}
         self._operations: dict[Branch, asyncio.Task[Any]] = {}  # the current one of each thread
 
@@ -81,8 +80,8 @@ class Threads:
         """Make the calling thread this branch."""
         self._known[threading.current_thread()] = branch
 
-    def perform(self, operation: Coroutine[Any, Any, T], caller: Caller) -> T:
-        """Run an operation on the event loop, for the calling thread."""
+    def perform(self, operation: Coroutine[Any, Any, T], caller: Caller, met_foreign: Callable[[], None]) -> T:
+        """Run an operation on the event loop for the calling thread, after ``met_foreign`` if that is unknown."""
         if asyncio._get_running_loop() is self._loop:
             operation.close()
             raise StepError("invalid-step", "job.sync would block the worker", hint="in a coroutine, await the step")
@@ -110,7 +109,7 @@ class Threads:
 
         def start() -> None:
             if foreign is not None:
-                self._met_foreign()
+                met_foreign()
             _running.add(task := self._loop.create_task(run()))
             task.add_done_callback(ended)
 

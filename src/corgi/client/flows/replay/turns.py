@@ -181,6 +181,10 @@ class Turns:
         for future in list(self._parked):
             future.cancel()
 
+    def detach(self, idleness: Idleness) -> None:
+        """Drop the references to the flow after ``close``. They would keep its values in a reference cycle."""
+        self._idleness, self._is_reached = idleness, lambda _: True
+
     def may_continue(self, branch: Branch) -> bool:
         """Return whether a branch needs no turn, because it is a thread or has nothing beside it."""
         if self.is_closed or self.is_stopped(branch):

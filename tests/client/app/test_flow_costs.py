@@ -1,0 +1,239 @@
+"""What flows cost as they grow: replays, entries that are read, and values that stay in memory."""
+
+import asyncio
+import gc
+from contextlib import contextmanager
+
+import pytest
+from app_support import app_of, until_state, working
+
+import corgi
+from corgi.broker.key_index.key_search import KeySearch
+from corgi.broker.queues.flows.journals import Journals
+from corgi.client.flows.journal import Journal
+from corgi.client.flows.replay import journal_updates
+
+pytestmark = pytest.mark.long
+LARGE = 50_000
+
+
+async def same(number: int) -> int:
+    return number
+
+
+async def page(number: int) -> bytes:
+    return b"x" * LARGE
+
+
+@pytest.fixture
+def read_from_log(monkeypatch):
+    """The entries that nodes read from the topics of steps."""
+    read, entries = [], Journals.entries
+
+    async def noting(*arguments):
+        read.extend(found := await entries(*arguments))
+        return found
+
+    monkeypatch.setattr(Journals, "entries", noting)
+    return read
+
+
+@contextmanager
+def copies_in_cycles(text):
+    """Yield a list, which at the end has the sizes of the text's copies that only the garbage collector could free."""
+    found = []
+    gc.collect()
+    gc.disable()
+    try:
+        yield found
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        gc.collect()
+        reached, seen = list(gc.garbage), set(map(id, gc.garbage))
+        for one in reached:
+            if (type(one) is bytes and text.encode() in one) or (type(one) is str and text in one):
+                found.append(len(one))
+            # Structs without garbage collection do not report their fields.
+            fields = [getattr(one, name) for name in getattr(one, "__struct_fields__", ()) if not isinstance(one, type)]
+            untracked = [held for held in (*gc.get_referents(one), *fields) if not gc.is_tracked(held)]
+            reached += [held for held in untracked if id(held) not in seen]
+            seen.update(map(id, untracked))
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+        gc.enable()
+
+
+async def test_passed_on_values_are_freed_without_the_garbage_collector(virtual_cluster):
+    app, text = app_of(virtual_cluster), "a value that is passed on"
+
+    async def echo(value: str) -> str:
+        return value
+
+    render = app.job()(echo)
+
+    @app.job()
+    async def report(title: str, job: corgi.Context) -> str:
+        return "".join(await job.call_all("pages", render, [await job.step("title", echo, title)] * 3))
+
+    async with working(app):
+        await (await report.submit("")).result()
+        with copies_in_cycles(text) as found:
+            for _ in range(3):
+                await (await report.submit(text)).result()
+    assert not found
+
+
+def calling_in_turn(app, child, starts, **options):
+    @app.job(**options)
+    async def total(count: int, job: corgi.Context) -> int:
+        starts.append(count)
+        return sum([await job.call(f"call-{number}", child, number) for number in range(count)])
+
+    return total
+
+
+async def test_replays_do_not_grow_with_quick_calls_in_turn(virtual_cluster):
+    app, starts = app_of(virtual_cluster), []
+
+    @app.job()
+    async def quick(number: int) -> int:
+        await asyncio.sleep(0.03)
+        return number
+
+    total = calling_in_turn(app, quick, starts, timeout="1s", attempts=1)  # each wait restarts the timeout
+    async with working(app):
+        assert await (await total.submit(100)).result() == sum(range(100))
+    assert len(starts) <= 15
+
+
+async def test_long_flow_leaves_its_worker_for_a_slow_child(virtual_cluster):
+    app, starts = app_of(virtual_cluster), []
+
+    @app.job()
+    async def slow(number: int) -> int:
+        await asyncio.sleep(1)
+        return number
+
+    total = calling_in_turn(app, slow, starts)
+    async with working(app):
+        assert await (await total.submit(20)).result() == sum(range(20))
+    assert len(starts) == 21
+
+
+@pytest.mark.virtual_cluster(nodes=3, groups=3)
+async def test_calls_in_turn_outlast_a_stopped_worker_and_a_failover(virtual_cluster):
+    app, calls, called = app_of(virtual_cluster), [], asyncio.Queue()
+
+    @app.job()
+    async def quick(number: int) -> int:
+        called.put_nowait(number)
+        return number
+
+    async def until_called(count):
+        while len(calls) < count:
+            calls.append(await called.get())
+
+    total = calling_in_turn(app, quick, [])
+    job, mq = await total.submit(60), await app.client()
+    async with working(app):
+        await until_called(20)
+    assert called.qsize() < 5
+    async with working(app):
+        await until_called(40)
+        virtual_cluster.nodes.kill((await mq.topics.describe(total.topic)).partitions[0].leader)
+        assert await job.result() == sum(range(60))
+
+
+async def test_following_reads_each_entry_once(virtual_cluster, monkeypatch):
+    app, added, add = app_of(virtual_cluster), [], Journal.add
+
+    def noting(self, entry):
+        added.append(entry)
+        add(self, entry)
+
+    @app.job()
+    async def export(job: corgi.Context) -> None:
+        for number in range(10):
+            await job.step(f"page-{number}", same, number)
+            job.progress(number)
+            await asyncio.sleep(1)
+
+    monkeypatch.setattr(Journal, "add", noting)
+    async with working(app):
+        statuses = [status async for status in (await export.submit()).follow()]
+    assert {len(status.steps) for status in statuses} >= set(range(1, 11))
+    assert len(added) == 2 * 10  # by the worker, and by the caller
+
+
+async def test_following_starts_again_with_a_new_life(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(continues=True)
+    async def count_down(left: int, job: corgi.Context) -> None:
+        for number in range(left):
+            await job.step(f"{left}-{number}", same, number)
+        job.progress(left)
+        await asyncio.sleep(1)
+        if left > 1:
+            await job.continue_as_new(left - 1)
+
+    async with working(app):
+        job = await count_down.submit(3)
+        names = {one.progress: [step.name for step in one.steps] async for one in job.follow()}
+    assert (names[3], names[2], names[1]) == (["3-0", "3-1", "3-2"], ["2-0", "2-1"], ["1-0"])
+
+
+def crawling(app):
+    @app.job()
+    async def crawl(pages: int, job: corgi.Context) -> None:
+        for number in range(pages):
+            await job.step(f"page-{number}", page, number)
+        for number in range(3):
+            await job.wait_for(f"go-{number}", int, timeout="1h")
+
+    return crawl
+
+
+@pytest.mark.virtual_cluster(nodes=1)
+async def test_status_reads_few_values_and_lists_what_is_stored(virtual_cluster, read_from_log):
+    app = app_of(virtual_cluster)
+    crawl = crawling(app)
+    async with working(app):
+        job = await crawl.submit(20)
+        await until_state(job, "waiting")
+        assert all([await job.send(f"go-{number}", 1) for number in range(3)])
+        await job.result()
+    status = await job.status()
+    assert sum([entry.size for entry in read_from_log]) < 3 * LARGE
+    for node in virtual_cluster.nodes.members:
+        virtual_cluster.nodes.kill(node)
+        virtual_cluster.nodes.start(node)
+    assert await job.status() == status
+    assert len(status.steps) == 23
+
+
+async def test_steps_of_one_batch_share_a_search(virtual_cluster, monkeypatch):
+    app, searches, newest = app_of(virtual_cluster), [], KeySearch.newest
+
+    @app.job()
+    async def wide(job: corgi.Context) -> None:
+        await asyncio.gather(*[job.step(f"{number}", same, number) for number in range(30)])
+
+    async with working(app):
+        await (job := await wide.submit()).result()
+    monkeypatch.setattr(KeySearch, "newest", lambda *arguments: searches.append(1) or newest(*arguments))
+    assert {step.name for step in (await job.status()).steps} == set(map(str, range(30)))
+    assert len(searches) < 10
+
+
+async def test_worker_keeps_a_journal_beyond_its_budget(virtual_cluster, read_from_log, monkeypatch):
+    monkeypatch.setattr(journal_updates, "KEPT_BYTES", LARGE)
+    app = app_of(virtual_cluster)
+    crawl = crawling(app)
+    async with working(app):
+        job = await crawl.submit(3)
+        for number in range(3):
+            await asyncio.sleep(5)
+            assert await job.send(f"go-{number}", 1)
+        await job.result()
+    assert sum([entry.size for entry in read_from_log]) < LARGE
