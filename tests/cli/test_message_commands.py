@@ -246,6 +246,20 @@ def test_start_positions_are_parsed(text: str) -> None:
     assert start_of(text) is not None
 
 
+def test_pub_with_a_dedup_id_stops_at_a_refused_line_and_resumes_in_order(corgi: Shell, tmp_path: Path) -> None:
+    corgi.json("topic", "create", "resumed", "--config", "max_batch_bytes=2000")
+    lines, numbers = tmp_path / "lines", [str(number) for number in range(300)]
+    lines.write_text("\n".join([*numbers[:100], "x" * 3_000, *numbers[101:], ""]))
+    code, _, errors = corgi("pub", "resumed", str(lines), "--dedup-id", "x")
+    assert code != Exit.OK
+    assert "published 100 messages, 200 have no acknowledgement, from line 101 on" in errors
+    assert "line 101:" in errors
+    assert "may be stored" not in errors
+    lines.write_text("\n".join(numbers))
+    assert corgi.json("pub", "resumed", str(lines), "--dedup-id", "x")["duplicates"] == 100
+    assert corgi("sub", "resumed", "--start", "earliest", "--count", "300")[1].split() == numbers
+
+
 def test_a_repeated_pub_with_a_dedup_id_stores_nothing_and_get_prints_the_newest(corgi: Shell, tmp_path: Path) -> None:
     corgi.json("topic", "create", "results", "--config", "cleanup=compact")
     lines = tmp_path / "lines"

@@ -25,7 +25,8 @@ from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import plural, say
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Generator, Iterator
+    import asyncio
+    from collections.abc import Generator, Iterator
 
     from corgi.client.corgi import Corgi
     from corgi.client.messages import Receipt
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 Acks = Literal["quorum", "leader", "none"]
 Codec = Literal["none", "lz4", "zstd", "gzip", "snappy"]
 PENDING_TIMERS_MAX = 1_000  # delayed publishes in flight
+DEDUPLICATED_MAX = 2_048  # lines with --dedup-id that are published together
 CHUNKS_AHEAD = 2  # read ahead of publishing
 DRAIN_S = 2.0  # wait for outstanding acknowledgements after an interrupt or a failure
 PROGRESS_S = 0.5  # between progress updates
@@ -213,6 +215,7 @@ class _Publisher:
         self._progress_at = time.monotonic()
         self._progress_shown = False
         self.once: dict[str, str] = {}  # the arguments of a deduplicated publish
+        self._unsent: list[tuple[int, bytes | None, bytes]] = []  # deduplicated lines, with their numbers and keys
         self.duplicates = 0
         self.acknowledged = 0
         self.bytes = 0
@@ -262,6 +265,7 @@ class _Publisher:
                         if (record := self._key_of(line)) is not None:
                             await self._publish(mq, number, *record)
                         number += 1 + line.count(b"\n")
+                    await self._publish_unsent(mq)
                     self._more.set()
                     self._show_progress()
                 self._ended = True
@@ -296,17 +300,22 @@ class _Publisher:
             sys.stderr.write("\r\x1b[K")
 
     async def _publish(self, mq: Corgi, number: int, key: bytes | None, value: bytes) -> None:
+        if "dedup_id" in self.once and self._acks == "quorum":
+            self._unsent.append((number, key, value))
+            if len(self._unsent) == DEDUPLICATED_MAX:
+                await self._publish_unsent(mq)
+            return
         if self._delay is not None or self.once:
-            if len(self._open) >= (1 if self.once else PENDING_TIMERS_MAX):  # deduplicated messages could overtake
+            import asyncio
+
+            if len(self._open) >= (1 if self.once else PENDING_TIMERS_MAX):  # named timers could overtake
                 await self._open[0][0]
                 self._collect()
-            options: dict[str, Any] = {"delay": self._delay, "acks": self._acks}
-            for name, text in self.once.items():
-                options[name] = text if number == 1 or name == "dedup_for" else f"{text}/{number}"
+            options: dict[str, Any] = {"delay": self._delay, "acks": self._acks, **self._once_of(number)}
             storing = mq.publish(
                 self._topic, value, key=key, headers=self._headers, partition=self._partition, **options
             )
-            self._open.append((_PendingTimer(storing), number))
+            self._open.append((_PendingTimer(asyncio.create_task(storing)), number))
             self.bytes += len(value)
             return
         while True:
@@ -323,6 +332,46 @@ class _Publisher:
             self._open.append((pending, number))
             self.bytes += len(value)
             return
+
+    def _once_of(self, number: int) -> dict[str, str]:
+        """Return the arguments that deduplicate a line."""
+        suffix = "" if number == 1 else f"/{number}"
+        return {name: text if name == "dedup_for" else text + suffix for name, text in self.once.items()}
+
+    async def _publish_unsent(self, mq: Corgi) -> None:
+        """Publish the deduplicated lines that have been read, and wait for them, so that later ones cannot overtake."""
+        if not self._unsent:
+            return
+        from corgi.client.arguments import topic_name
+        from corgi.client.publish.gathering import Gatherer
+        from corgi.client.publish.once import Fields, Once, publish_in_order
+        from corgi.client.trace_context import with_current_trace
+        from corgi.client.transport.requests import route_of
+
+        lines, self._unsent = self._unsent, []
+        headers = with_current_trace(self._headers) or ()
+        messages: list[tuple[Fields, Once]] = []
+        for number, key, value in lines:
+            ids = self._once_of(number)
+            once = Once(ids["dedup_id"], ids.get("dedup_for"), ids.get("timer_id"), self._delay, None)
+            messages.append(((key, value, headers), once))
+            self.bytes += len(value)
+        outcomes: dict[int, Timer | Receipt | CorgiError] = {}
+        unreported = CorgiError("outcome-unknown", "the command was interrupted", in_doubt=True)
+        shell = mq._shell
+        await route_of(shell, topic_name(self._topic))  # its failure leaves no line in doubt
+        try:
+            await publish_in_order(
+                Gatherer(shell), mq.timers, self._topic, self._partition, messages, outcomes.__setitem__
+            )
+            unreported = CorgiError("closed", "an earlier line has failed", in_doubt=False)
+        finally:
+            for position, (number, _, _) in enumerate(lines):
+                self._open.append((_PendingTimer.ended(outcomes.get(position, unreported)), number))
+        for position, (number, _, _) in enumerate(lines):
+            if isinstance(error := outcomes.get(position), CorgiError):
+                raise _with_line(number, error)
+        self._collect()
 
     def _collect(self) -> None:
         """Remove acknowledged messages from the front. Raises the error of a failed message."""
@@ -351,10 +400,20 @@ class _Publisher:
 class _PendingTimer:
     """A delayed or deduplicated publish in flight, with the interface of PendingReceipt."""
 
-    def __init__(self, storing: Coroutine[Any, Any, Timer | Receipt]) -> None:
+    def __init__(self, task: asyncio.Future[Timer | Receipt]) -> None:
+        self._task = task
+
+    @classmethod
+    def ended(cls, outcome: Timer | Receipt | CorgiError) -> _PendingTimer:
         import asyncio
 
-        self._task = asyncio.create_task(storing)
+        future: asyncio.Future[Timer | Receipt] = asyncio.Future()
+        if isinstance(outcome, CorgiError):
+            future.set_exception(outcome)
+            future.exception()  # so that it is not logged as unobserved
+        else:
+            future.set_result(outcome)
+        return cls(future)
 
     @property
     def done(self) -> bool:

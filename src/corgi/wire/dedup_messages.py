@@ -15,6 +15,7 @@ DEDUP_ID_BYTES_MAX = 256
 WINDOW_MS_MAX = 30 * 86_400_000
 TOKEN_BYTES = 12
 GROUPS_MAX = 1_000
+GATHERED_MAX = 256  # publishes in one request, which a node handles in one event loop iteration
 
 
 class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
@@ -44,6 +45,10 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
     settled_for: tuple[str, ...] | None = None
     unique: bool = False
 
+    @property
+    def is_delayed(self) -> bool:
+        return self.due_ms >= 0 or self.delay_ms >= 0
+
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of the token", len(self.token), TOKEN_BYTES, TOKEN_BYTES)
@@ -54,11 +59,11 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("delay_ms", self.delay_ms, -1, DUE_MS_MAX // 2)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
         check_range("the length of settled_for", len(self.settled_for or ()), 0, GROUPS_MAX)
-        if self.settled_for is not None and max(self.due_ms, self.delay_ms) >= 0:
+        if self.settled_for is not None and self.is_delayed:
             raise CorgiError("invalid-argument", "settled_for cannot be combined with a delay")
         if self.unique and (self.dedup_id or self.timer_name or self.settled_for is not None):
             raise CorgiError("invalid-argument", "unique cannot be combined with dedup_id, timer_name or settled_for")
-        if self.timer_name and (self.dedup_id or max(self.due_ms, self.delay_ms) < 0):
+        if self.timer_name and (self.dedup_id or not self.is_delayed):
             raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")
 
     def check_payload(self, payload: memoryview) -> None:
@@ -80,6 +85,46 @@ class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
     timer: bytes = b""
     due_ms: int = -1
     token: bytes = b""
+
+
+class PublishEach(WireRequest, frozen=True, array_like=True, gc=False):
+    """Stores all of these publishes to one partition in one command and in order, or none of them.
+
+    The payload has their batches, each with one uncompressed message. All are delayed, or none. None may have a
+    ``timer_name`` or ``settled_for``. The timeouts of this request replace theirs.
+    """
+
+    TYPE: ClassVar[int] = 356
+    topic: TopicId
+    partition: int
+    items: tuple[PublishOnce, ...]
+    timeout_ms: int = 10_000
+    repeat_until_ms: int = 0
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the number of items", len(self.items), 1, GATHERED_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        for item in self.items:
+            item.check()
+            if item.topic != self.topic or item.partition != self.partition:
+                raise CorgiError("invalid-argument", "every item must name the request's partition")
+            if item.is_delayed != self.items[0].is_delayed:
+                raise CorgiError("invalid-argument", "either all items must be delayed, or none")
+            if item.timer_name or item.settled_for is not None:
+                raise CorgiError("invalid-argument", "an item cannot have timer_name or settled_for")
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([item.length for item in self.items], payload)
+
+
+class PublishEachReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """A result for each item. It is None if the item is neither stored nor known to be a duplicate."""
+
+    TYPE: ClassVar[int] = 484
+    error: int
+    message: str = ""
+    results: tuple[PublishOnceReply | None, ...] = ()
 
 
 class FreeDedupId(WireRequest, frozen=True, array_like=True, gc=False):

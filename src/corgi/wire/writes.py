@@ -13,7 +13,7 @@ from corgi.wire.backup_messages import ResumeRestored
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.debounce_messages import SubmitDebounced
 from corgi.wire.declaration_messages import Declare
-from corgi.wire.dedup_messages import FreeDedupId, PublishOnce, PublishOnceReply
+from corgi.wire.dedup_messages import FreeDedupId, PublishEach, PublishEachReply, PublishOnce, PublishOnceReply
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.filter_messages import SetFilter
 from corgi.wire.flow_messages import SendValue, SubmitChildren, UpdateFlows
@@ -60,7 +60,7 @@ from corgi.wire.transaction_messages import Atomic, EndTransaction, Prepare, Set
 from corgi.wire.user_messages import ChangeUsers, CopyUsers
 
 WRITES: frozenset[type] = frozenset({
-    Produce, Spool, PublishLater, PublishOnce, PublishTogether, PublishFirst, FreeDedupId, SubmitDebounced,
+    Produce, Spool, PublishLater, PublishOnce, PublishEach, PublishTogether, PublishFirst, FreeDedupId, SubmitDebounced,
     Atomic, Transact, EndTransaction, Prepare, Settle,
     CancelTimer, FireTimers, ChangeSchedule,
     Commit, ResetGroup, DeleteGroup, SetFilter,
@@ -97,6 +97,8 @@ def reports_change(reply: object) -> bool:
     match reply:
         case PublishOnceReply():
             return not reply.duplicate
+        case PublishEachReply():
+            return any(result is not None and not result.duplicate for result in reply.results)
         case PurgeQueuesReply() | CancelTasksReply() | ExpediteJobsReply() | FireTimersReply():
             return reply.count > 0
         case ClaimNameReply():

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 
 from msgspec.structs import asdict
 
+from corgi.base import levels
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
-from corgi.base.ids import DELAY, GroupId
+from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.job_results import token_of
 from corgi.base.origin_headers import UNIQUE
 from corgi.base.ports import ClientSession
+from corgi.base.records import RecordFields, encode_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
@@ -35,11 +37,19 @@ from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
 from corgi.core.state.outcomes import Outcome
 from corgi.core.state.timer_keys import is_topic_key, name_holders, public_id
-from corgi.core.state.timers import encode_timer
+from corgi.core.state.timers import encode_timer, timer_record
 from corgi.core.state.unique_names import has_ended, name_key, plain_messages
-from corgi.wire.dedup_messages import FreeDedupId, FreeDedupIdReply, PublishOnce, PublishOnceReply
+from corgi.wire.dedup_messages import (
+    FreeDedupId,
+    FreeDedupIdReply,
+    PublishEach,
+    PublishEachReply,
+    PublishOnce,
+    PublishOnceReply,
+)
 
 DUPLICATE = BY_CODE["duplicate"].number
+_OF_SOME_ITEMS = (DUPLICATE, UNSETTLED, BY_CODE["too-many-dedup-ids"].number)  # refusals that others might not get
 
 
 class Deduplication(Service):
@@ -58,18 +68,11 @@ class Deduplication(Service):
     )
     def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
         route = self._router.to_publish(message.topic, message.partition)
-        now_ms = self._host.wall_ms()
-        due_ms = message.due_ms
-        if due_ms < 0 <= message.delay_ms:
-            due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms
         check_plain_batch(payload)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
+        dedup_entry = self._entry(message, payload)
+        now_ms, due_ms = self._host.wall_ms(), dedup_entry.due_ms
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
-        dedup_entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
-        if message.settled_for is not None:
-            dedup_entry = self._retry_entry(message, dedup_entry)
-        if message.unique:
-            dedup_entry = self._unique_entry(message, payload, dedup_entry)
         named, candidate = b"", None
         if message.timer_name:
             named = self._names.new_key(route.group, message.topic, message.partition, message.timer_name, payload)
@@ -97,6 +100,78 @@ class Deduplication(Service):
 
         wait_s = timeout_s(message.timeout_ms)
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
+
+    @handles(PublishEach, permission=on_topic(Operation.WRITE), messaging=True)
+    def publish_each(
+        self, client: ClientSession, message: PublishEach, payload: memoryview
+    ) -> Awaitable[PublishEachReply]:
+        """Raises CorgiError if the request is refused before anything is proposed."""
+        if self._host.meta.level < levels.GATHERED_ENTRIES:
+            raise levels.not_active("gathered publishes", levels.GATHERED_ENTRIES)
+        route = self._router.to_publish(message.topic, message.partition)
+        check_repeatable(self._host, route.group, message.repeat_until_ms)
+        entries, append = self._merged(route, message, payload)
+        if not _has_capacity(route):
+            return self._known_results(route.group, message, entries)
+        return self._store_each(route.group, message, entries, encode_data([append], (), [*map(data_record, entries)]))
+
+    def _merged(
+        self, route: PartitionRoute, message: PublishEach, payload: memoryview
+    ) -> tuple[list[DedupEntry], tuple[TopicId, int, Buffer]]:
+        """Check the items, and return their entries and one batch with their messages or timers. Raises CorgiError."""
+        entries: list[DedupEntry] = []
+        records: list[RecordFields] = []
+        end, now_ms = 0, self._host.wall_ms()
+        for item in message.items:
+            batch, end = payload[end : end + item.length], end + item.length
+            check_plain_batch(batch)
+            if len(messages := plain_messages(batch)) != 1:
+                raise CorgiError("invalid-argument", "every item must be one uncompressed message")
+            entries.append(entry := self._entry(item, batch))
+            if entry.due_ms < 0:
+                records.append((messages[0].key, messages[0].value, messages[0].headers, messages[0].timestamp))
+            else:
+                check_writable(route.due_at(entry.due_ms), batch, later=True)
+                records.append(timer_record(item.token, entry.due_ms, item.topic, item.partition, batch, now_ms))
+        merged = encode_batch(records)
+        if message.items[0].is_delayed:
+            return entries, (DELAY, int(route.group), merged)
+        check_writable(route.due_at(-1), memoryview(merged))
+        return entries, (message.topic, message.partition, merged)
+
+    async def _store_each(
+        self, group: GroupId, message: PublishEach, entries: Sequence[DedupEntry], body: bytes
+    ) -> PublishEachReply:
+        wait_s = timeout_s(message.timeout_ms)
+        outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        if outcome.error in _OF_SOME_ITEMS:
+            return await self._known_results(group, message, entries)
+        if outcome.error:
+            raise error_from_number(outcome.error, outcome.detail)
+        results = []
+        for at, (item, entry) in enumerate(zip(message.items, entries, strict=True), outcome.appends[0].base_offset):
+            offset = at if entry.due_ms < 0 else -1
+            results.append(self._reply(item, b"", Published(item.token, outcome.timestamp_ms, offset, entry.due_ms)))
+        return PublishEachReply(OK, "", tuple(results))
+
+    async def _known_results(
+        self, group: GroupId, message: PublishEach, entries: Sequence[DedupEntry]
+    ) -> PublishEachReply:
+        """Answer a request that has stored nothing, with the results of earlier attempts and of earlier publishes."""
+        asked = tuple([DedupEntry(one.id, one.token, one.window_ms, portable=one.portable) for one in entries])
+        found = await self._queries.query_one(REFUSING, group, asked, timeout_s(message.timeout_ms))
+        firsts = zip(message.items, found or [None] * len(entries), strict=True)
+        return PublishEachReply(OK, "", tuple([first and self._reply(item, b"", first) for item, first in firsts]))
+
+    def _entry(self, message: PublishOnce, batch: memoryview) -> DedupEntry:
+        """Return the entry of a publish, whose batch has been verified. Raises CorgiError."""
+        due_ms = message.due_ms
+        if due_ms < 0 <= message.delay_ms:
+            due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms
+        entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
+        if message.settled_for is not None:
+            return self._retry_entry(message, entry)
+        return self._unique_entry(message, batch, entry) if message.unique else entry
 
     async def _beside_earlier(
         self, route: PartitionRoute, message: PublishOnce, entry: DedupEntry, named: bytes, batch: bytes, body: bytes
@@ -185,13 +260,30 @@ class Deduplication(Service):
         return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.is_serving])}
 
 
-def _is_duplicate(group: PaxosGroup, entry: DedupEntry, named: bytes) -> bool:
-    """Return whether this node's replica has the publish's token, its deduplication ID or its timer's name."""
+def _has_capacity(route: PartitionRoute) -> bool:
+    try:
+        if route.check_size is not None:
+            route.check_size()
+    except CorgiError:
+        return False
+    return True
+
+
+def _first_with(group: PaxosGroup, entry: DedupEntry) -> Published | None:
+    """Return the publish that has the entry's token, or holds its ID."""
     machine = group.machine
     for key in entry.keys(machine.level):
         first = machine.dedup_ids.find(key)
         if first is not None and (first.token == entry.token or machine.dedup_ids.holder(key, machine.elapsed_ms)):
-            return True
+            return first
+    return None
+
+
+def _is_duplicate(group: PaxosGroup, entry: DedupEntry, named: bytes) -> bool:
+    """Return whether this node's replica has the publish's token, its deduplication ID or its timer's name."""
+    machine = group.machine
+    if _first_with(group, entry) is not None:
+        return True
     if isinstance(entry, UniqueEntry):
         ids = machine.dedup_ids
         return bool(ids.find(entry.id) or ids.refusing_job(entry, partial(has_ended, machine)))
@@ -217,6 +309,11 @@ def _published(group: PaxosGroup, keys: bytes) -> Iterator[Published | None]:
     yield ids.find(keys[ID_BYTES:]) or ids.find(keys[:ID_BYTES])
 
 
+def _refusing(group: PaxosGroup, entries: tuple[DedupEntry, ...]) -> Iterator[tuple[Published | None, ...]]:
+    """Yield one row, with the publish that refuses each entry: its own earlier attempt, or the holder of its ID."""
+    yield tuple([_first_with(group, entry) for entry in entries])
+
+
 def _unique_job(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[Published | None]:
     """Yield the job that the call has stored or was refused for, or else the latest job with the name."""
     call, name = keys
@@ -232,5 +329,6 @@ def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | No
 
 
 PUBLISHED = QueryKind(30, bytes, Published, _published)
+REFUSING = QueryKind(66, tuple[DedupEntry, ...], tuple[Published | None, ...], _refusing)
 HOLDER = QueryKind(40, tuple[bytes, bytes], bytes, _holder)
 UNIQUE_JOB = QueryKind(61, tuple[bytes, bytes], Published, _unique_job)

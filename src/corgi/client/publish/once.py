@@ -1,24 +1,30 @@
-"""Publishing with a deduplication ID or a timer ID. Each such message is a request of its own."""
+"""Publishing with a deduplication ID or a timer ID."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX, UNIQUE
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
+from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.gathering import Gatherer, Item
 from corgi.client.publish.timers import Timer, Timers, due_time
 from corgi.client.publish.timers import timer_id as public_timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
-from corgi.client.transport.requests import ask_for, route_of, time_left
+from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
-from corgi.client.transport.write_calls import write_call
+from corgi.client.transport.write_calls import gather_writes, write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX, PublishOnce, PublishOnceReply
 
 DEDUP_FOR_DEFAULT = "10m"
+Fields = tuple[bytes | None, bytes | None, Sequence[Header]]  # a key, a value and headers
 
 
 class Once(NamedTuple):
@@ -33,7 +39,7 @@ class Once(NamedTuple):
 
 @write_call
 async def publish_once(
-    shell: Shell,
+    gatherer: Gatherer,
     timers: Timers,
     topic: str,
     value: bytes | None,
@@ -51,9 +57,51 @@ async def publish_once(
 ) -> Receipt | Timer:
     """Implement ``publish`` with ``dedup_id`` or ``timer_id``. Return the result of the first publish."""
     once = Once(dedup_id, dedup_for, timer_id, delay, deliver_at)
-    token = bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
-    fields = key, value, headers
-    partition, reply = await send_once(shell, topic, fields, timestamp, partition, once, token, timeout_s)
+    fields, token = (key, value, headers), _new_token(gatherer.shell)
+    partition, reply = await send_once(gatherer, topic, fields, timestamp, partition, once, token, timeout_s)
+    return _result(timers, topic, partition, reply)
+
+
+async def publish_in_order(
+    gatherer: Gatherer,
+    timers: Timers,
+    topic: str,
+    partition: int | None,
+    messages: Sequence[tuple[Fields, Once]],
+    report: Callable[[int, Receipt | Timer | CorgiError], None],
+) -> None:
+    """Publish messages like ``publish_once``, those of each partition in order and up to its first error.
+
+    ``report`` receives each message's position and outcome. A message that it is not called for was not stored.
+    """
+    shell, route = gatherer.shell, await route_of(gatherer.shell, topic_name(topic))
+    by_partition: dict[int, list[Item]] = {}
+    positions: dict[bytes, int] = {}
+    invalid: tuple[int, CorgiError] | None = None
+    for position, (fields, once) in enumerate(messages):
+        try:
+            item = _addressed(route, *_draft(shell, fields, None, once, _new_token(shell)), fields[0], partition)
+        except CorgiError as error:
+            invalid = position, error
+            break
+        by_partition.setdefault(item.request.partition, []).append(item)
+        positions[item.request.token] = position
+
+    def ended(item: Item, outcome: PublishOnceReply | CorgiError) -> None:
+        result = outcome if isinstance(outcome, CorgiError) else _result(timers, topic, item.request.partition, outcome)
+        report(positions[item.request.token], result)
+
+    timeout_s = shell.options.publish_timeout_s
+    await gather_writes([gatherer.send_in_order(items, timeout_s, ended) for items in by_partition.values()])
+    if invalid is not None:
+        report(*invalid)
+
+
+def _new_token(shell: Shell) -> bytes:
+    return bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
+
+
+def _result(timers: Timers, topic: str, partition: int, reply: PublishOnceReply) -> Receipt | Timer:
     if reply.timer:
         id_text = public_timer_id(topic, partition, reply.timer)
         return Timer(timers, id_text, topic, partition, reply.due_ms, reply.duplicate)
@@ -61,9 +109,9 @@ async def publish_once(
 
 
 async def send_once(
-    shell: Shell,
+    gatherer: Gatherer,
     topic: str,
-    fields: tuple[bytes | None, bytes | None, Sequence[Header]],
+    fields: Fields,
     timestamp: Time | None,
     partition: int | None,
     once: Once,
@@ -72,6 +120,19 @@ async def send_once(
     unique: bytes = b"",
 ) -> tuple[int, PublishOnceReply]:
     """Publish a key, a value and headers. Return the partition, and the result of the first publish."""
+    shell = gatherer.shell
+    request, batch, selector = _draft(shell, fields, timestamp, once, token, unique)
+    began = shell.loop.time()
+    route = await route_of(shell, topic_name(topic), timeout_s)
+    timeout_s = time_left(shell, timeout_s, began) or shell.options.publish_timeout_s
+    item = _addressed(route, request, batch, selector, fields[0], partition)
+    return item.request.partition, await gatherer.send(item, timeout_s)
+
+
+def _draft(
+    shell: Shell, fields: Fields, timestamp: Time | None, once: Once, token: bytes, unique: bytes = b""
+) -> tuple[PublishOnce, bytes, bytes]:
+    """Validate a publish. Return its request without a partition, its batch, and the ID that selects a partition."""
     key, value, headers = fields
     delayed = once.delay is not None or once.deliver_at is not None
     id_, window_ms, name = _identity(once.dedup_id, once.dedup_for, once.timer_id, delayed=delayed)
@@ -82,19 +143,19 @@ async def send_once(
     if unique:
         headers = [header for header in headers if header[0] != UNIQUE] + [(UNIQUE, unique)]
     batch = encode_batch([(key, value, headers, expected_ms if timestamp is None else milliseconds(timestamp))])
-    began = shell.loop.time()
-    route = await route_of(shell, topic_name(topic), timeout_s)
-    timeout_s = time_left(shell, timeout_s, began)
-    partition = partition_of_id(route, id_ or name or unique or token, key, partition)
     request = PublishOnce(
-        token, route.topic, partition, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name,
+        token, TopicId(0), 0, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name,
         unique=bool(unique),
     )  # fmt: skip
-    reply = await ask_for(
-        shell, request, PublishOnceReply, group=int(route.groups[partition]), payload=(batch,),
-        timeout_s=timeout_s or shell.options.publish_timeout_s,
-    )  # fmt: skip
-    return partition, reply
+    return request, batch, id_ or name or unique or token
+
+
+def _addressed(
+    route: TopicRoute, request: PublishOnce, batch: bytes, selector: bytes, key: bytes | None, partition: int | None
+) -> Item:
+    partition = partition_of_id(route, selector, key, partition)
+    request = replace(request, topic=route.topic, partition=partition)
+    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max)
 
 
 def _identity(

@@ -29,6 +29,7 @@ from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
 from corgi.client.publish.direct import DirectPublisher
+from corgi.client.publish.gathering import Gatherer
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import publish_once
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
@@ -95,6 +96,7 @@ class Publisher:
         self._producer = shell.core.producer
         self._stalled_until = 0.0  # publishing has stalled: until then, a full buffer fails without waiting
         self.timers = Timers(shell)
+        self._gatherer = Gatherer(shell)
         self._direct = DirectPublisher(shell, self._await_receipt)
 
     @overload
@@ -187,7 +189,7 @@ class Publisher:
             if not once:
                 return await self.timers.start(*fields, delay=delay, deliver_at=deliver_at, timeout_s=timeout_s)
             return await publish_once(
-                self._shell, self.timers, *fields, dedup_id=dedup_id, dedup_for=dedup_for, timer_id=timer_id,
+                self._gatherer, self.timers, *fields, dedup_id=dedup_id, dedup_for=dedup_for, timer_id=timer_id,
                 delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
         if self._producer.full:

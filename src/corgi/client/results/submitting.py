@@ -19,6 +19,7 @@ from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.direct import can_be_read_again
+from corgi.client.publish.gathering import Gatherer
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Key, Publisher, Value
@@ -102,6 +103,7 @@ class Submitter:
         self.watch = JobWatch(shell)
         self._shell = shell
         self._publisher = publisher
+        self._gatherer = Gatherer(shell)
 
     async def submit(
         self, topic: str, value: Value, decode: Callable[[bytes], R], options: SubmitOptions, *, request: bool = False
@@ -304,7 +306,7 @@ class Submitter:
         fields = as_bytes(options.get("key"), "key"), as_bytes(value, "value"), with_current_trace(headers) or []
         for _ in range(NAME_ATTEMPTS):
             partition, reply = await send_once(
-                self._shell, topic, fields, None, options.get("partition"), once, bytes.fromhex(token.decode()),
+                self._gatherer, topic, fields, None, options.get("partition"), once, bytes.fromhex(token.decode()),
                 timeout_s, unique,
             )  # fmt: skip
             query = JobQuery(reply.token.hex().encode(), reply.offset, reply.timer, max(reply.due_ms, 0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -13,8 +13,8 @@ from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.declarations import Origin
 from corgi.base.decoding import decode_or_none
-from corgi.base.errors import CorgiError
-from corgi.base.ids import TopicId
+from corgi.base.errors import OK, CorgiError
+from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.core.state.dedup import BatchEntry, DedupEntry, Freed, Published, ReservedEntry, RetryEntry, UniqueEntry
 from corgi.core.state.freeze import check_not_frozen
@@ -68,6 +68,7 @@ _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.RESET_STEP: levels.ORDERED_RESETS,
     DataRecordKind.UNIQUE_ENTRY: levels.UNIQUE_JOBS,
 }
+_OF_ONE_MESSAGE = (DataRecordKind.DEDUP_ENTRY, DataRecordKind.UNIQUE_ENTRY)
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()
@@ -85,14 +86,48 @@ def request_entry(entry: DedupEntry) -> tuple[int, bytes]:
     return data_record(ReservedEntry(entry.id, entry.token, entry.window_ms))
 
 
-def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
-    """Check a command's only record, and return the function that applies it. Raises CorgiError on every replica."""
-    item = items[0]
+def stage_records(state: GroupState, items: Sequence[Item], batches: int) -> Commit:
+    """Check a command's records, and return the function that applies them. Raises CorgiError on every replica.
+
+    A command has one record or, from feature level 11, a deduplication entry for each record of its only batch.
+    """
+    has_entry_each = len(items) > 1 and batches == 1 and all(item.kind in _OF_ONE_MESSAGE for item in items)
+    if has_entry_each and state.level >= levels.GATHERED_ENTRIES:
+        return _stage_entries(state, [cast("DedupEntry", _decoded(state, item)) for item in items])
+    if len(items) > 1:
+        raise _no_rule(items[0])
+    return _stage_record(state, _decoded(state, items[0]))
+
+
+def _no_rule(item: Item) -> CorgiError:
+    return CorgiError("unsupported-version", f"records of kind {item.kind} have no rule yet")
+
+
+def _decoded(state: GroupState, item: Item) -> Record:
     needed = _LATER_LEVELS.get(item.kind, levels.DATA_RECORDS)
-    if state.level < needed or len(items) > 1 or item.version != FORMAT_VERSION or item.kind not in _TYPES:
-        raise CorgiError("unsupported-version", f"records of kind {item.kind} have no rule yet")
+    if state.level < needed or item.version != FORMAT_VERSION or item.kind not in _TYPES:
+        raise _no_rule(item)
     if (record := decode_or_none(_DECODERS[item.kind].decode, item.body)) is None:
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed")
+    return cast("Record", record)
+
+
+def _stage_entries(state: GroupState, entries: Sequence[DedupEntry]) -> Commit:
+    keys = [key for entry in entries for key in entry.keys(state.level)]
+    keys += [entry.name for entry in entries if isinstance(entry, UniqueEntry)]
+    if len(set(keys)) < len(keys):
+        raise CorgiError("duplicate")
+    commits = [_stage_record(state, entry) for entry in entries]
+    state.dedup_ids.check_space(len(entries) + sum([isinstance(entry, UniqueEntry) for entry in entries]))
+
+    def commit(results: Sequence[AppendResult]) -> None:
+        for offset, add in enumerate(commits, results[0].base_offset):
+            add((AppendResult(OK, Offset(offset)),))
+
+    return commit
+
+
+def _stage_record(state: GroupState, record: Record) -> Commit:
     if isinstance(record, DedupEntry):
         horizon_ms = state.advance_retry_horizon()
         job_has_ended = partial(has_ended, state) if state.level >= levels.UNIQUE_JOBS else None

@@ -241,6 +241,11 @@ class DedupIds:
         if records[0] is None:
             self._make_space(forgotten_ms, level, reserve, elapsed_ms, has_ended)
 
+    def check_space(self, count: int) -> None:
+        """Raise CorgiError "too-many-dedup-ids" unless this many entries fit, after ``check`` has accepted each."""
+        if len(self._table) + count > IDS_MAX:
+            raise _table_full()
+
     def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
         """Record an entry that ``check`` has accepted."""
         result = offset if entry.due_ms < 0 else -entry.due_ms - 1
@@ -295,7 +300,7 @@ class DedupIds:
                 self._next_bucket = (number + 1) % _SWEEP_CYCLE
             if len(self._table) < IDS_MAX + reserve:
                 return
-        raise CorgiError("too-many-dedup-ids", f"a Paxos group remembers at most {IDS_MAX} deduplication IDs")
+        raise _table_full()
 
     def set_time_back(self, by_ms: int) -> None:
         """Keep the remaining time of every window when log time is corrected."""
@@ -319,6 +324,10 @@ def portable_key(topic: int, partition: int, digest: bytes) -> bytes:
 def commit_key(topic: int, partition: int, offset: int) -> bytes:
     """Return the key that a batch's token holds from its commit until the end of its ID's window."""
     return portable_key(topic, partition, offset.to_bytes(ID_BYTES, "big"))
+
+
+def _table_full() -> CorgiError:
+    return CorgiError("too-many-dedup-ids", f"a Paxos group remembers at most {IDS_MAX} deduplication IDs")
 
 
 def _uncommitted_key(key: bytes) -> bytes:

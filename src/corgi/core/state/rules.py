@@ -40,7 +40,7 @@ from corgi.core.state.commands import (
 )
 from corgi.core.state.compaction import note_unchecked, restart_incomplete
 from corgi.core.state.cursors import CursorKey
-from corgi.core.state.data_records import DataRecordKind, stage_record
+from corgi.core.state.data_records import DataRecordKind, stage_records
 from corgi.core.state.group_state import GroupState
 from corgi.core.state.group_uses import check_subscriber
 from corgi.core.state.index import MirrorState, PartitionLog
@@ -79,7 +79,7 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     except CorgiError as error:
         return (MALFORMED, error.message), ()
     try:
-        commit = stage_record(state, data.records) if data.records else None
+        commit = stage_records(state, data.records, len(data.appends)) if data.records else None
     except CorgiError as error:
         return (error.kind.number, error.message), ()
     is_reset = commit is not None and data.records[0].kind == DataRecordKind.RESET_STEP

@@ -1,0 +1,176 @@
+"""Concurrent deduplicated publishes, and delayed or unique jobs, share requests and commands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from corgi import CorgiError
+from corgi.base import levels
+from corgi.broker.delays import deduplication
+from corgi.client.publish.gathering import ALONE_MAX, Gatherer
+from corgi.client.publish.once import Once, publish_in_order
+from corgi.core.state import dedup
+from corgi.wire.dedup_messages import PublishEach, PublishOnce
+
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
+MANY = 100
+
+
+@pytest.fixture
+def sent(mq, monkeypatch):
+    """The number of requests of each type."""
+    counts, ask = Counter(), mq._shell.core.ask
+
+    def counting(message, *arguments, **options):
+        counts[type(message)] += 1
+        ask(message, *arguments, **options)
+
+    monkeypatch.setattr(mq._shell.core, "ask", counting)
+    return counts
+
+
+async def values(mq):
+    return [int(message.value) async for message in mq.replay("t")]
+
+
+def publish_all(mq, numbers):
+    return asyncio.gather(*[mq.publish("t", str(n), dedup_id=str(n)) for n in numbers], return_exceptions=True)
+
+
+async def in_order(mq, numbers, value=lambda number: b"%d" % number):
+    outcomes = {}
+    messages = [((None, value(n), ()), Once(str(n), None, None, None, None)) for n in numbers]
+    await publish_in_order(Gatherer(mq._shell), mq.timers, "t", None, messages, outcomes.__setitem__)
+    return [outcomes[position] for position in sorted(outcomes)]
+
+
+async def test_concurrent_publishes_share_a_request(virtual_cluster, mq, sent):
+    await mq.topics.create("t")
+    await mq.topics.describe("t")
+    receipts = await publish_all(mq, range(MANY))
+    assert (sent[PublishOnce], sent[PublishEach]) == (ALONE_MAX, 1)
+    stored = await values(mq)
+    assert [stored[receipt.offset] for receipt in receipts] == list(range(MANY))
+    assert not any(receipt.duplicate for receipt in receipts)
+    again = await publish_all(mq, range(MANY))
+    assert [(one.offset, one.duplicate) for one in again] == [(one.offset, True) for one in receipts]
+    assert (sent[PublishOnce], sent[PublishEach]) == (2 * ALONE_MAX, 2)
+
+
+@pytest.mark.parametrize("option", ["delay", "unique"])
+async def test_concurrent_jobs_share_a_request(virtual_cluster, mq, sent, option):
+    await mq.topics.create("t", kind="tasks")
+
+    async def echo(message):
+        return message.value
+
+    jobs = await asyncio.gather(*[mq.submit("t", str(n), **{option: f"{n + 1}ms"}) for n in range(MANY)])
+    assert (sent[PublishOnce], sent[PublishEach]) == (ALONE_MAX, 1)
+    await asyncio.sleep(1)
+    await mq.run(echo, "t", group="workers", results=True, until_idle=True)
+    assert [int(await job.result()) for job in jobs] == list(range(MANY))
+
+
+async def test_id_that_is_repeated_in_one_request_is_stored_once(virtual_cluster, mq):
+    await mq.topics.create("t")
+    receipts = await publish_all(mq, [*range(40), *range(30, 50)])
+    assert sorted(await values(mq)) == list(range(50))
+    assert sum(receipt.duplicate for receipt in receipts) == 10
+
+
+async def test_name_that_is_repeated_in_one_request_has_one_job(virtual_cluster, mq):
+    await mq.topics.create("t", kind="tasks")
+    jobs = await asyncio.gather(*[mq.submit("t", str(n), unique=str(n)) for n in [*range(40), *range(30, 50)]])
+    assert sorted(await values(mq)) == list(range(50))
+    assert sum(job.duplicate for job in jobs) == 10
+
+
+async def test_refused_message_fails_alone(virtual_cluster, mq):
+    await mq.topics.create("t", cleanup="compact")
+    calls = [mq.publish("t", str(n), key=None if n == 50 else str(n), dedup_id=str(n)) for n in range(60)]
+    receipts = await asyncio.gather(*calls, return_exceptions=True)
+    error = receipts[50]
+    assert (error.code, error.in_doubt) == ("invalid-record", False)
+    assert sorted(await values(mq)) == [n for n in range(60) if n != 50]
+
+
+async def test_shared_command_does_not_overfill_the_table(virtual_cluster, mq, monkeypatch):
+    await mq.topics.create("t")
+    monkeypatch.setattr(dedup, "IDS_MAX", 40)
+    calls = [mq.publish("t", str(n), dedup_id=str(n), timeout=1) for n in range(60)]
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    assert len(await values(mq)) == sum(not isinstance(one, CorgiError) for one in outcomes) == 40
+
+
+async def test_nodes_of_an_earlier_level_get_single_requests(virtual_cluster, mq, sent, monkeypatch):
+    await mq.topics.create("t")
+    monkeypatch.setattr(levels, "GATHERED_ENTRIES", levels.NEWEST + 1)
+    await publish_all(mq, range(MANY))
+    assert (sent[PublishOnce], sent[PublishEach]) == (MANY, 0)
+
+
+@pytest.mark.parametrize("after_s", [0.0002, 0.001, 0.003, 0.01])
+async def test_failover_keeps_order_and_stores_once(virtual_cluster, mq, after_s):
+    await mq.topics.create("t")
+    leader = (await mq.topics.describe("t")).partitions[0].leader
+    await mq.publish("t", "-1")
+    publishing = asyncio.ensure_future(in_order(mq, range(600)))
+    await asyncio.sleep(after_s)
+    virtual_cluster.nodes.kill(leader)
+    assert [(one.offset, one.duplicate) for one in await publishing] == [(n + 1, False) for n in range(600)]
+    assert await values(mq) == list(range(-1, 600))
+
+
+async def test_outage_leaves_every_caller_in_doubt(virtual_cluster, mq):
+    await mq.topics.create("t")
+    await mq.publish("t", "-1")
+    calls = [mq.publish("t", str(n), dedup_id=str(n), timeout=2) for n in range(40)]
+    for node in virtual_cluster.nodes.up():
+        virtual_cluster.nodes.pause(node)
+    assert all(error.in_doubt for error in await asyncio.gather(*calls, return_exceptions=True))
+
+
+async def test_interrupted_sequence_continues_in_order(virtual_cluster, mq, sent):
+    await mq.topics.create("t")
+    await in_order(mq, range(300))
+    receipts = await in_order(mq, range(600))
+    assert [(one.offset, one.duplicate) for one in receipts] == [(n, n < 300) for n in range(600)]
+    assert (sent[PublishOnce], sent[PublishEach]) == (0, 6)
+
+
+async def test_sequence_stops_at_its_first_error(virtual_cluster, mq):
+    await mq.topics.create("t", max_batch_bytes=2_000)
+    *receipts, error = await in_order(mq, range(10), lambda n: b"0" * 5_000 if n == 5 else b"%d" % n)
+    assert (len(receipts), error.code, error.in_doubt) == (5, "record-too-large", False)
+    assert await values(mq) == list(range(5))
+
+
+async def test_one_of_the_timers_in_a_batch_can_be_cancelled(virtual_cluster, mq):
+    await mq.topics.create("t", kind="tasks")
+    jobs = await asyncio.gather(*[mq.submit("t", str(n), delay="1m", unique=str(n)) for n in range(MANY)])
+    assert await jobs[50].cancel()
+    assert [(await job.status()).state for job in jobs[49:52]] == ["delayed", "cancelled", "delayed"]
+    await asyncio.sleep(61)
+    assert sorted(await values(mq)) == [n for n in range(MANY) if n != 50]
+    again = await asyncio.gather(*[mq.submit("t", str(n), unique=str(n)) for n in range(MANY)])
+    assert [job.duplicate for job in again] == [n != 50 for n in range(MANY)]
+
+
+async def test_full_topic_still_reports_duplicates(virtual_cluster, mq, monkeypatch):
+    await mq.topics.create("t")
+    await publish_all(mq, range(MANY))
+    monkeypatch.setattr(deduplication, "_has_capacity", lambda _: False)
+    receipts = await publish_all(mq, range(MANY + 10))
+    assert [receipt.duplicate for receipt in receipts] == [n < MANY for n in range(MANY + 10)]
+
+
+async def test_cancelled_caller_leaves_the_others_unharmed(virtual_cluster, mq):
+    await mq.topics.create("t")
+    await mq.publish("t", "-1")
+    *calls, last = [asyncio.ensure_future(mq.publish("t", str(n), dedup_id=str(n))) for n in range(40)]
+    await asyncio.sleep(0)
+    last.cancel()
+    assert len({receipt.offset for receipt in await asyncio.gather(*calls)}) == 39
