@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fork_server import ForkServer
+from fork_server import ForkServer, import_corgi_eagerly
 
 # The plugin of `corgi.testing` is registered here, not by its entry point (see addopts in pyproject.toml).
 pytest_plugins = [
@@ -37,6 +37,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # often do, each of them would recompile Corgi, which adds half a second to its startup.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+import_corgi_eagerly()
 
 _forks = ForkServer() if sys.platform == "linux" else None
 if _forks is not None:

@@ -43,6 +43,11 @@ REQUEST_BYTES_MAX = 1 << 17
 PR_SET_CHILD_SUBREAPER = 36
 
 
+def import_corgi_eagerly() -> None:
+    """Resolve Corgi's ``lazy`` imports at once. One that is first used during a test could keep that test's mock."""
+    sys.set_lazy_imports_filter(lambda importer, *_: not (importer or "").startswith("corgi."))
+
+
 class ForkServer:
     """The client's side. The server starts with the first request, and exits when this process does."""
 
@@ -132,6 +137,7 @@ def _conditions(environment: Mapping[str, Any]) -> object:
 def _serve(channel: socket.socket) -> None:
     """Fork a process for each request. It returns only in such a process, which is then ready to run ``sys.argv``."""
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # numpy must start no threads in a process that forks
+    import_corgi_eagerly()
     for name in PRELOADED:
         importlib.import_module(name)
     for name in PROGRAMS[1:]:

@@ -8,6 +8,7 @@ import dataclasses
 import inspect
 import pkgutil
 import re
+import sys
 import typing
 
 import msgspec
@@ -183,7 +184,7 @@ def _unpacked(function, parameter):
     found = re.fullmatch(r"Unpack\[(\w+)\]", str(parameter.annotation))
     if found is None:
         return ()
-    options = inspect.unwrap(function).__globals__[found[1]]
+    options = getattr(sys.modules[inspect.unwrap(function).__globals__["__name__"]], found[1])  # it may be lazy
     return options.__required_keys__ | options.__optional_keys__
 
 

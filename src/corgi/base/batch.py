@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-import crc32c
+lazy import crc32c
 
 from corgi.base.errors import CorgiError
 from corgi.base.tuples import new

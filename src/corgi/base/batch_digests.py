@@ -16,8 +16,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 
-import crc32c
 import msgspec
+lazy import crc32c
 
 from corgi.base.batch import CRC_FROM, HEADER_BYTES
 from corgi.base.command import Buffer

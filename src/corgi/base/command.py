@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-import crc32c
+lazy import crc32c
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Origin, TopicId

@@ -13,7 +13,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import cache
 from typing import NamedTuple
 
-import crc32c
+lazy import crc32c
 
 from corgi.base.batch import (
     ATTRIBUTE_CODEC,

@@ -12,12 +12,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import IDENTITY, without_identity
 from corgi.base.limits import HEADERS_MAX
 from corgi.base.records import TIMESTAMP_MAX, Header
-from corgi.client.core.names import name_error
-from corgi.client.core.options import ACKS
-from corgi.client.core.subscriber import Start
+lazy from corgi.base.job_results import IDENTITY, without_identity
+lazy from corgi.client.core.names import name_error
+lazy from corgi.client.core.options import ACKS
+lazy from corgi.client.core.subscriber import Start
 
 Duration = timedelta | float | str
 Time = datetime | int

@@ -13,12 +13,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import same_history
-from corgi.client.admin.dead_letters import DeadLetters
 from corgi.client.admin.groups import GroupDescription, Groups
 from corgi.client.admin.health import LINKS_S, check_health
 from corgi.client.admin.jobs import Jobs
-from corgi.client.admin.lateness import Lateness, lateness
-from corgi.client.admin.mirrors import MirroredTopic, mirrored_topics
 from corgi.client.admin.nodes import Nodes
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.schedules import Schedules
@@ -28,32 +25,35 @@ from corgi.client.arguments import (
     Duration,
     seconds,
 )
-from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.timed import Leases
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
 from corgi.client.messages import Message
-from corgi.client.pages import Page
 from corgi.client.publish.transaction_api import TransactionApi
-from corgi.client.trace.events import EventKind, events
-from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
-from corgi.client.trace.records import EventStart
-from corgi.client.trace.search import search
-from corgi.client.trace.traces import Traces
-from corgi.client.transport import known_nodes
 from corgi.client.transport.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
 from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
-from corgi.client.transport.encryption import Encryption
 from corgi.client.transport.endpoint import TLS, Endpoint, resolve
-from corgi.client.transport.known_nodes import KnownNodes
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.saved_login import SavedLogin
 from corgi.client.transport.shell import Shell
-from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.token_sources import TokenSource
 from corgi.client.transport.write_calls import write_call
-from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
+lazy from corgi.client.admin.dead_letters import DeadLetters
+lazy from corgi.client.admin.lateness import Lateness, lateness
+lazy from corgi.client.admin.mirrors import MirroredTopic, mirrored_topics
+lazy from corgi.client.codecs import Codec, Format, codec_for
+lazy from corgi.client.pages import Page
+lazy from corgi.client.trace.events import EventKind, events
+lazy from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
+lazy from corgi.client.trace.records import EventStart
+lazy from corgi.client.trace.search import search
+lazy from corgi.client.trace.traces import Traces
+lazy from corgi.client.transport import known_nodes
+lazy from corgi.client.transport.encryption import Encryption
+lazy from corgi.client.transport.known_nodes import KnownNodes
+lazy from corgi.client.transport.token_cache import TokenCache
+lazy from corgi.client.typed import Topic
 
 V = TypeVar("V")
 # The attributes that only a connected client has.

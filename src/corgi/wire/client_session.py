@@ -20,7 +20,7 @@ from corgi.wire.frame import SHORT_TYPE_MAX, encode_frame
 from corgi.wire.messages import NATIVE_VERSION, NATIVE_VERSION_MIN, ErrorReply, Hello, HelloReply, WireMessage
 from corgi.wire.outbox import Outbox
 from corgi.wire.receiver import Receiver, Scratch
-from corgi.wire.session import is_outdated_node
+lazy from corgi.wire.session import is_outdated_node
 
 CORRELATION_MAX = 2**32 - 1
 _REPLIES = Codec(REPLIES)

@@ -11,11 +11,8 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.base.filters import FilterRules, StoredRules, filter_of, filters_in
 from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import count_from
-from corgi.base.part_names import continues_bookkeeping
-from corgi.client.admin.queue_controls import GroupQueues
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
@@ -30,7 +27,6 @@ from corgi.client.arguments import (
 from corgi.client.consume.options import check_queues
 from corgi.client.core.names import with_pattern_hint
 from corgi.client.messages import Message
-from corgi.client.transport.fetching import FetchTarget, Piece, fetch_first
 from corgi.client.transport.requests import ask_each_node, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
@@ -54,6 +50,10 @@ from corgi.wire.group_messages import (
     SettledInfo,
 )
 from corgi.wire.messages import Metadata, MetadataReply, TopicInfo, WireMessage
+lazy from corgi.base.filters import FilterRules, StoredRules, filter_of, filters_in
+lazy from corgi.base.part_names import continues_bookkeeping
+lazy from corgi.client.admin.queue_controls import GroupQueues
+lazy from corgi.client.transport.fetching import FetchTarget, Piece, fetch_first
 
 ResetTo = StartAt
 HIDDEN_MAX = 1_000  # a larger lag is not checked for invisible records

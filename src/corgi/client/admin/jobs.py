@@ -19,26 +19,15 @@ from corgi.base.ids import Offset
 from corgi.base.job_headers import RETRY_OF, TASK_NAME
 from corgi.base.job_results import token_of
 from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finished_among, finished_page
-from corgi.client.admin.job_candidates import FIRST_PAGE, Candidates, Traced
-from corgi.client.admin.job_failures import last_failures
-from corgi.client.admin.job_letters import DeadJob, lone_letters
 from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_header, task_header
-from corgi.client.admin.missing_results import ending_tasks
-from corgi.client.admin.unknown_groups import check_group, check_own_timer
 from corgi.client.arguments import as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message, size_of
-from corgi.client.pages import Load, Page, PageBudget, cursor_of, numbers_in
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
 from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address
-from corgi.client.results.snapshots import check_found, submitted_id
 from corgi.client.results.watch import JobWatch
-from corgi.client.trace.finder import Hit, bounded, requests_for
-from corgi.client.trace.model import TraceEvent
-from corgi.client.trace.traces import Traces, traced_message
-from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes, write_call
@@ -46,9 +35,20 @@ from corgi.wire import steering_messages as s
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_bounds import FOUND_MAX
-from corgi.wire.trace_bounds import TRACED_MAX
 from corgi.wire.trace_messages import EventInfo
 from corgi.wire.transaction_messages import ListTransactions, ListTransactionsReply
+lazy from corgi.client.admin.job_candidates import FIRST_PAGE, Candidates, Traced
+lazy from corgi.client.admin.job_failures import last_failures
+lazy from corgi.client.admin.job_letters import DeadJob, lone_letters
+lazy from corgi.client.admin.missing_results import ending_tasks
+lazy from corgi.client.admin.unknown_groups import check_group, check_own_timer
+lazy from corgi.client.pages import Load, Page, PageBudget, cursor_of, numbers_in
+lazy from corgi.client.results.snapshots import check_found, submitted_id
+lazy from corgi.client.trace.finder import Hit, bounded, requests_for
+lazy from corgi.client.trace.model import TraceEvent
+lazy from corgi.client.trace.traces import Traces, traced_message
+lazy from corgi.client.transport.fetching import FetchTarget, fetch_each
+lazy from corgi.wire.trace_bounds import TRACED_MAX
 
 T = TypeVar("T")
 JobState = Literal["ready", "running", "retrying", "waiting", "delayed"]

@@ -12,7 +12,9 @@ from corgi.base import part_names
 from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import (
+from corgi.client.arguments import between
+from corgi.wire import queue_messages as q
+lazy from corgi.base.queue_controls import (
     CONCURRENCY_MAX,
     KEY_LIMITS,
     NO_CONTROLS,
@@ -22,15 +24,13 @@ from corgi.base.queue_controls import (
     check_own_limits,
     interval_ms,
 )
-from corgi.client.admin.redriven_letters import redrive_route
-from corgi.client.arguments import between
-from corgi.client.core.routing import TopicRoute
-from corgi.client.transport.letter_cursors import letter_cursors, letter_route
-from corgi.client.transport.requests import ask_for
-from corgi.client.transport.shell import Shell
-from corgi.client.transport.write_calls import gather_writes
-from corgi.wire import queue_messages as q
-from corgi.wire.group_bounds import NAME_CHARS_MAX
+lazy from corgi.client.admin.redriven_letters import redrive_route
+lazy from corgi.client.core.routing import TopicRoute
+lazy from corgi.client.transport.letter_cursors import letter_cursors, letter_route
+lazy from corgi.client.transport.requests import ask_for
+lazy from corgi.client.transport.shell import Shell
+lazy from corgi.client.transport.write_calls import gather_writes
+lazy from corgi.wire.group_bounds import NAME_CHARS_MAX
 
 R = TypeVar("R", q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply, q.LimitKeyReply)
 

@@ -14,23 +14,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
 from corgi.base.settlements import Cause
-from corgi.client.admin.missing_results import ending_tasks
-from corgi.client.admin.queue_controls import (
-    GroupQueues,
-    QueueControls,
-    QueueLimits,
-    QueueStats,
-    change_of,
-    own_change_of,
-)
-from corgi.client.admin.unknown_groups import check_group
-from corgi.client.admin.worker_lists import WorkerDescription, worker_page
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.pages import Load, Page, PageBudget, bad_cursor
-from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
@@ -45,6 +32,19 @@ from corgi.wire.queue_messages import (
     SettleMessages,
     SettleMessagesReply,
 )
+lazy from corgi.client.admin.missing_results import ending_tasks
+lazy from corgi.client.admin.queue_controls import (
+    GroupQueues,
+    QueueControls,
+    QueueLimits,
+    QueueStats,
+    change_of,
+    own_change_of,
+)
+lazy from corgi.client.admin.unknown_groups import check_group
+lazy from corgi.client.admin.worker_lists import WorkerDescription, worker_page
+lazy from corgi.client.pages import Load, Page, PageBudget, bad_cursor
+lazy from corgi.client.transport.fetching import FetchTarget, fetch_each
 
 COUNTED_MS = 2_000  # a shorter period gives no meaningful rate
 LIST_BUDGET_MS = 80  # how long a node counts queues before it estimates the rest

@@ -16,14 +16,8 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.base.job_results import source_of
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.base.queue_parts import TREATMENTS, parts_of_topic
-from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
 from corgi.base.topic_settings import ParsedSettings
-from corgi.client.admin import result_topics
-from corgi.client.admin.generated_settings import TopicSettings
-from corgi.client.admin.setting_texts import setting_text
 from corgi.client.admin.stored_sizes import StoredSize, measure
-from corgi.client.admin.unused_settings import warn_of_unused_settings
 from corgi.client.arguments import (
     OFFSET_MAX,
     Duration,
@@ -37,9 +31,6 @@ from corgi.client.arguments import (
     topic_name,
 )
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
-from corgi.client.pages import PAGE_BYTES, Load
-from corgi.client.transport.dedup_ids import free_id, partition_of_id
-from corgi.client.transport.fetching import FetchTarget, fetch, fetch_each
 from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes, rule_out_effect, write_call
@@ -59,6 +50,15 @@ from corgi.wire.messages import (
     TopicReply,
     WireMessage,
 )
+lazy from corgi.base.queue_parts import TREATMENTS, parts_of_topic
+lazy from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
+lazy from corgi.client.admin import result_topics
+lazy from corgi.client.admin.generated_settings import TopicSettings
+lazy from corgi.client.admin.setting_texts import setting_text
+lazy from corgi.client.admin.unused_settings import warn_of_unused_settings
+lazy from corgi.client.pages import PAGE_BYTES, Load
+lazy from corgi.client.transport.dedup_ids import free_id, partition_of_id
+lazy from corgi.client.transport.fetching import FetchTarget, fetch, fetch_each
 
 logger = logging.getLogger("corgi.client")
 END, START, COMPACTED = -1, -2, -3

@@ -12,26 +12,26 @@ from typing import TypedDict, Unpack
 
 import msgspec
 
-from corgi.base.auth import roles
-from corgi.base.auth.access import Kind, Operation, Rule
-from corgi.base.auth.credentials import Salting, new_credentials
-from corgi.base.auth.policy import record_of, rule_of
-from corgi.base.auth.providers import is_subject, lockout_of
-from corgi.base.auth.security import check_user_name
-from corgi.base.auth.tokens import SECRET_BYTES, digest_of, token_text
 from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT_NAME
-from corgi.client.admin.namespaces import check_takeover
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, between, seconds
-from corgi.client.consume.replay import replay
-from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.transport.direct_lines import may_have_connection_quota
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
 from corgi.wire import user_messages as u
+lazy from corgi.base.auth import roles
+lazy from corgi.base.auth.access import Kind, Operation, Rule
+lazy from corgi.base.auth.credentials import Salting, new_credentials
+lazy from corgi.base.auth.policy import record_of, rule_of
+lazy from corgi.base.auth.providers import is_subject, lockout_of
+lazy from corgi.base.auth.security import check_user_name
+lazy from corgi.base.auth.tokens import SECRET_BYTES, digest_of, token_text
+lazy from corgi.client.admin.namespaces import check_takeover
+lazy from corgi.client.consume.replay import replay
+lazy from corgi.client.pages import Page, cursor_of, numbers_in
 
 LIMIT_MAX = 100_000
 _QUOTA_MAX = 2**40

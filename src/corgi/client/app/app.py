@@ -13,27 +13,27 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
-from corgi.base.cron import first_time_ms
-from corgi.base.declarations import Cron
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.part_names import holds_letters, is_batches_name, is_results_name, is_steps_name
-from corgi.client.admin.queue_controls import QueueLimits, change_of
-from corgi.client.app.context import Context
-from corgi.client.app.declarations import FunctionQueue
-from corgi.client.app.function import A, AsyncFunction, Execution, Function, Observer, PlainFunction, R
-from corgi.client.app.link import Link
-from corgi.client.app.outbox import Outbox
-from corgi.client.app.runner import AppHooks, AppRun, Functions
-from corgi.client.app.signature import Signature, scope_of
 from corgi.client.arguments import Duration, as_bytes, between, seconds
-from corgi.client.consume.handlers.runner import RunStatistics
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY, RetryPolicy
-from corgi.client.consume.run import CONCURRENCY_MAX
-from corgi.client.corgi import Connecting, Corgi
-from corgi.client.flows.replay.step_work import Hooks
+lazy from corgi.base.cron import first_time_ms
+lazy from corgi.base.declarations import Cron
+lazy from corgi.client.admin.queue_controls import QueueLimits, change_of
+lazy from corgi.client.app.context import Context
+lazy from corgi.client.app.declarations import FunctionQueue
+lazy from corgi.client.app.function import A, AsyncFunction, Execution, Function, Observer, PlainFunction, R
+lazy from corgi.client.app.link import Link
+lazy from corgi.client.app.outbox import Outbox
+lazy from corgi.client.app.runner import AppHooks, AppRun, Functions
+lazy from corgi.client.app.signature import Signature, scope_of
+lazy from corgi.client.consume.handlers.runner import RunStatistics
+lazy from corgi.client.consume.run import CONCURRENCY_MAX
+lazy from corgi.client.corgi import Connecting, Corgi
+lazy from corgi.client.flows.replay.step_work import Hooks
 
-H = TypeVar("H", bound=Callable[[Context], Iterator[None] | AsyncIterator[None]])
+H = TypeVar("H", bound=Callable[["Context"], Iterator[None] | AsyncIterator[None]])
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,63}")
 
 

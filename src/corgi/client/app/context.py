@@ -9,31 +9,31 @@ from functools import partial
 from typing import Annotated, Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
 from uuid import uuid4
 
-from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.client.app.mailbox import Values
-from corgi.client.app.operations import AnyCallee, Callee, Operations, StepArguments, child_of
-from corgi.client.app.saga import BlockingSaga, Saga
-from corgi.client.app.step_types import value_type
 from corgi.client.arguments import Duration, Headers, Time
-from corgi.client.consume.delivered import Delivered
-from corgi.client.flows.replay import checkpoints, lives, naming, patches, races, waits
-from corgi.client.flows.replay.children import Call, first_token
-from corgi.client.flows.replay.durations import duration_ms, left_ms, timeout_ms
-from corgi.client.flows.replay.errors import StepError, as_final
-from corgi.client.flows.replay.flow import Flow
-from corgi.client.flows.replay.journal_updates import token_of_flow
-from corgi.client.flows.replay.steps import Steps
-from corgi.client.flows.replay.threads import Caller
-from corgi.client.flows.requests import step_name
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Key
-from corgi.client.results.job import JobFailed
+lazy from corgi.base import flows
+lazy from corgi.client.app.mailbox import Values
+lazy from corgi.client.app.operations import AnyCallee, Callee, Operations, StepArguments, child_of
+lazy from corgi.client.app.saga import BlockingSaga, Saga
+lazy from corgi.client.app.step_types import value_type
+lazy from corgi.client.consume.delivered import Delivered
+lazy from corgi.client.flows.replay import checkpoints, lives, naming, patches, races, waits
+lazy from corgi.client.flows.replay.children import Call, first_token
+lazy from corgi.client.flows.replay.durations import duration_ms, left_ms, timeout_ms
+lazy from corgi.client.flows.replay.errors import StepError, as_final
+lazy from corgi.client.flows.replay.flow import Flow
+lazy from corgi.client.flows.replay.journal_updates import token_of_flow
+lazy from corgi.client.flows.replay.steps import Steps
+lazy from corgi.client.flows.replay.threads import Caller
+lazy from corgi.client.flows.requests import step_name
+lazy from corgi.client.publish.publishing import Key
+lazy from corgi.client.results.job import JobFailed
 
 A = TypeVarTuple("A")
 V = TypeVar("V")
 R = TypeVar("R")
-Items = Iterable[V | tuple[Key, V] | Message[V]]
+Items = Iterable[V | tuple["Key", V] | Message[V]]
 
 
 class Context:

@@ -16,17 +16,17 @@ from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from corgi.base.declarations import FINGERPRINT_BYTES, Cron, Declaration, Origin
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import GROUP_DEFAULT, source_of
 from corgi.base.part_names import batches_name, results_name
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, change_of
-from corgi.client.admin.schedules import Schedule, Schedules
-from corgi.client.corgi import Corgi
 from corgi.client.messages import TopicDescription
-from corgi.client.transport.requests import ask_for, route_of
-from corgi.wire.declaration_messages import Declare, DeclareReply
-from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
+lazy from corgi.base.declarations import FINGERPRINT_BYTES, Cron, Declaration, Origin
+lazy from corgi.client.admin.schedules import Schedule, Schedules
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.transport.requests import ask_for, route_of
+lazy from corgi.wire.declaration_messages import Declare, DeclareReply
+lazy from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
 logger = logging.getLogger("corgi.client")
 T = TypeVar("T")

@@ -12,30 +12,30 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Un
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.client.admin.jobs import AnyState
-from corgi.client.app.context import Context
-from corgi.client.app.declarations import GROUP, FunctionQueue, missing_topic, resolve
-from corgi.client.app.link import Link
-from corgi.client.app.listed_job import ListedJob
 from corgi.client.app.operations import Callee
-from corgi.client.app.outbox import Outbox, checked_outbox
-from corgi.client.app.signature import Signature
 from corgi.client.arguments import Duration, Headers, as_bytes, header_list, seconds
-from corgi.client.blocking import limits
-from corgi.client.blocking.generated.job_batch import JobBatch as BlockingBatch
 from corgi.client.blocking.generated.submitted_job import SubmittedJob as BlockingJob
-from corgi.client.consume.retry_policy import RetryPolicy
-from corgi.client.corgi import Corgi
-from corgi.client.flows.replay.children import Call
-from corgi.client.flows.replay.following import following, running_job
 from corgi.client.messages import Message
 from corgi.client.pages import Page
-from corgi.client.publish.publishing import Key, check_items, pair_of
-from corgi.client.results.batches import BatchOptions, JobBatch
-from corgi.client.results.ids import JobAddress, named, parse_id
 from corgi.client.results.job import JobStatus, SubmittedJob
-from corgi.client.results.outbox_jobs import OutboxJobOptions, OutboxValue
-from corgi.client.results.submitting import RequestOptions, SubmitOptions
+lazy from corgi.client.admin.jobs import AnyState
+lazy from corgi.client.app.context import Context
+lazy from corgi.client.app.declarations import GROUP, FunctionQueue, missing_topic, resolve
+lazy from corgi.client.app.link import Link
+lazy from corgi.client.app.listed_job import ListedJob
+lazy from corgi.client.app.outbox import Outbox, checked_outbox
+lazy from corgi.client.app.signature import Signature
+lazy from corgi.client.blocking import limits
+lazy from corgi.client.blocking.generated.job_batch import JobBatch as BlockingBatch
+lazy from corgi.client.consume.retry_policy import RetryPolicy
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.flows.replay.children import Call
+lazy from corgi.client.flows.replay.following import following, running_job
+lazy from corgi.client.publish.publishing import Key, check_items, pair_of
+lazy from corgi.client.results.batches import BatchOptions, JobBatch
+lazy from corgi.client.results.ids import JobAddress, named, parse_id
+lazy from corgi.client.results.outbox_jobs import OutboxJobOptions, OutboxValue
+lazy from corgi.client.results.submitting import RequestOptions, SubmitOptions
 
 A = TypeVarTuple("A")  # the type of the argument, if there is one
 V = TypeVar("V")
@@ -43,7 +43,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 LEFT_S_MIN = 0.001  # of a timeout that connecting has used up
 # Makes a submit's call with the client and the timeout, and may note both ends in a span.
-Observer = Callable[[Callable[[Corgi, Duration | None], Awaitable[Any]], Corgi, Duration | None], Awaitable[Any]]
+type Observer = Callable[[Callable[[Corgi, Duration | None], Awaitable[Any]], Corgi, Duration | None], Awaitable[Any]]
 
 
 class Owner(Protocol):

@@ -9,19 +9,19 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypedDict, TypeVar, TypeVarTuple
 
-from corgi.base.flows import Entry
-from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 from corgi.client.arguments import Duration, Headers
-from corgi.client.flows.replay import calls, checkpoints, tries
-from corgi.client.flows.replay.children import Call
-from corgi.client.flows.replay.errors import StepError, as_final
-from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
-from corgi.client.flows.replay.steps import Steps
-from corgi.client.flows.replay.tries import NO_OPTIONS, Errors, StepOptions
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Key
-from corgi.client.value_types import ValueType
+lazy from corgi.base.flows import Entry
+lazy from corgi.client.app.step_types import INFERRED, type_of_step, value_type
+lazy from corgi.client.flows.replay import calls, checkpoints, tries
+lazy from corgi.client.flows.replay.children import Call
+lazy from corgi.client.flows.replay.errors import StepError, as_final
+lazy from corgi.client.flows.replay.flow import Flow
+lazy from corgi.client.flows.replay.steps import Steps
+lazy from corgi.client.flows.replay.tries import NO_OPTIONS, Errors, StepOptions
+lazy from corgi.client.publish.publishing import Key
+lazy from corgi.client.value_types import ValueType
 
 A = TypeVarTuple("A")
 R = TypeVar("R")

@@ -9,27 +9,27 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from corgi.base.declarations import Declaration
-from corgi.client.app.declarations import GROUP, prepare_worker
 from corgi.client.app.function import Function
-from corgi.client.app.function_handler import FunctionHandler
-from corgi.client.app.newer_jobs import NewerJobs
-from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handler_run import HandlerRun
-from corgi.client.consume.handlers.lending import LendingRunner
-from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunStatistics
-from corgi.client.consume.handlers.supervision import SupervisedRun, handler_pool
-from corgi.client.consume.handlers.threads import THREADS_MAX
-from corgi.client.consume.leases.queue_source import Survivors
-from corgi.client.consume.options import DEFAULT_START, consume_options
-from corgi.client.consume.retry_policy import RetryPolicy
-from corgi.client.consume.run import run_supervised
-from corgi.client.core.routing import TopicRoute
-from corgi.client.corgi import Corgi
-from corgi.client.flows.replay.journal_updates import JournalUpdates
-from corgi.client.flows.replay.step_work import Hooks
-from corgi.client.flows.replay.steps import Worker
-from corgi.client.results.watch import outlast_outage
+lazy from corgi.base.declarations import Declaration
+lazy from corgi.client.app.declarations import GROUP, prepare_worker
+lazy from corgi.client.app.function_handler import FunctionHandler
+lazy from corgi.client.app.newer_jobs import NewerJobs
+lazy from corgi.client.consume.failures import FailureHandler
+lazy from corgi.client.consume.handlers.lending import LendingRunner
+lazy from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunStatistics
+lazy from corgi.client.consume.handlers.supervision import SupervisedRun, handler_pool
+lazy from corgi.client.consume.handlers.threads import THREADS_MAX
+lazy from corgi.client.consume.leases.queue_source import Survivors
+lazy from corgi.client.consume.options import DEFAULT_START, consume_options
+lazy from corgi.client.consume.retry_policy import RetryPolicy
+lazy from corgi.client.consume.run import run_supervised
+lazy from corgi.client.core.routing import TopicRoute
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.flows.replay.journal_updates import JournalUpdates
+lazy from corgi.client.flows.replay.step_work import Hooks
+lazy from corgi.client.flows.replay.steps import Worker
+lazy from corgi.client.results.watch import outlast_outage
 
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
 

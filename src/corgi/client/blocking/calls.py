@@ -22,11 +22,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from corgi.base.errors import Code, CorgiError, write_error
-from corgi.client.blocking.limits import Limit, limit_s
-from corgi.client.consume.handlers.threads import ExitRequest
-from corgi.client.core.options import ClientOptions
-from corgi.client.transport.shell import inherited_error
-from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
+lazy from corgi.client.blocking.limits import Limit, limit_s
+lazy from corgi.client.consume.handlers.threads import ExitRequest
+lazy from corgi.client.core.options import ClientOptions
+lazy from corgi.client.transport.shell import inherited_error
+lazy from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 
 T = TypeVar("T")
 CHECK_S = 0.2  # between a waiting caller's checks for progress

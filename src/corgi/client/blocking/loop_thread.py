@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import TypeVar
 
-from corgi.client.blocking.calls import Calls, ThreadWaiter
 from corgi.client.blocking.limits import CLOSING, REQUESTS, Limit
-from corgi.client.transport.shell import FINISH_TIMEOUT_S
+lazy from corgi.client.blocking.calls import Calls, ThreadWaiter
+lazy from corgi.client.transport.shell import FINISH_TIMEOUT_S
 
 T = TypeVar("T")
 

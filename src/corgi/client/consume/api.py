@@ -18,12 +18,7 @@ from corgi.client.arguments import (
     partition_numbers,
     start_at,
 )
-from corgi.client.codecs import Codec
-from corgi.client.consume.group_subscription import GroupSubscription, group_subscription
-from corgi.client.consume.handlers.batches import BatchHandler, BlockingBatchHandler
-from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.idle_runs import IdleRuns
-from corgi.client.consume.lookups import look_up
 from corgi.client.consume.options import (
     DEFAULT_START,
     BatchOptions,
@@ -38,19 +33,24 @@ from corgi.client.consume.options import (
     Sharing,
     check_prefetch_bytes,
 )
-from corgi.client.consume.queue_reader import QueueReader, read_queue
-from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import PREFETCH_DEFAULT, Receiver, start_pump
-from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
 from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX
-from corgi.client.consume.run import batch_limits, run_handler, run_in_store
-from corgi.client.consume.store import LocalStatistics, Store
-from corgi.client.consume.subscription import Subscription
 from corgi.client.core.subscriber import Start
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
 from corgi.client.results.api import SubmitApi
 from corgi.client.transport.shell import Shell
+lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.group_subscription import GroupSubscription, group_subscription
+lazy from corgi.client.consume.handlers.batches import BatchHandler, BlockingBatchHandler
+lazy from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
+lazy from corgi.client.consume.lookups import look_up
+lazy from corgi.client.consume.queue_reader import QueueReader, read_queue
+lazy from corgi.client.consume.received import Received
+lazy from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
+lazy from corgi.client.consume.run import batch_limits, run_handler, run_in_store
+lazy from corgi.client.consume.store import LocalStatistics, Store
+lazy from corgi.client.consume.subscription import Subscription
 
 V = TypeVar("V")
 

@@ -7,30 +7,30 @@ from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import batches_name, is_batches_name
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import StartAt
-from corgi.client.codecs import Codec
-from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
-from corgi.client.consume.handlers.batches import BatchLimits, BatchRunner
-from corgi.client.consume.handlers.quick_runner import QuickRunner
-from corgi.client.consume.handlers.result_runner import ResultRunner
-from corgi.client.consume.handlers.runner import Decode, HandlerRunner, Handlers, RunOptions, RunStatistics
-from corgi.client.consume.leases.queue_source import QueueSource, Survivors
-from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, check_queues
-from corgi.client.consume.partitions.partition_source import PartitionSource
-from corgi.client.consume.pattern_run import FollowingSource, PatternRun
-from corgi.client.consume.patterns import TopicSelection, is_pattern
-from corgi.client.consume.result_records import result_routes
-from corgi.client.consume.retry_policy import RetryPolicy
-from corgi.client.consume.topic_wait import topics_exist
-from corgi.client.core.routing import TopicRoute
-from corgi.client.core.subscriber import Start
-from corgi.client.transport.requests import route_of
-from corgi.client.transport.shell import Shell
+lazy from corgi.base.declarations import Declaration
+lazy from corgi.client.admin.topics import Topics
+lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.failures import FailureHandler
+lazy from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
+lazy from corgi.client.consume.handlers.batches import BatchLimits, BatchRunner
+lazy from corgi.client.consume.handlers.quick_runner import QuickRunner
+lazy from corgi.client.consume.handlers.result_runner import ResultRunner
+lazy from corgi.client.consume.handlers.runner import Decode, HandlerRunner, Handlers, RunOptions, RunStatistics
+lazy from corgi.client.consume.leases.queue_source import QueueSource, Survivors
+lazy from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, check_queues
+lazy from corgi.client.consume.partitions.partition_source import PartitionSource
+lazy from corgi.client.consume.pattern_run import FollowingSource, PatternRun
+lazy from corgi.client.consume.patterns import TopicSelection, is_pattern
+lazy from corgi.client.consume.result_records import result_routes
+lazy from corgi.client.consume.retry_policy import RetryPolicy
+lazy from corgi.client.consume.topic_wait import topics_exist
+lazy from corgi.client.core.routing import TopicRoute
+lazy from corgi.client.core.subscriber import Start
+lazy from corgi.client.transport.requests import route_of
+lazy from corgi.client.transport.shell import Shell
 
 Starts = Mapping[tuple[str, int], int]  # by topic and partition
 

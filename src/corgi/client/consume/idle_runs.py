@@ -21,12 +21,12 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin.topics import Topics
-from corgi.client.consume.handler_run import HandlerRun
 from corgi.client.messages import TopicDescription
-from corgi.client.transport.fetching import FetchTarget, fetch_first
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
+lazy from corgi.client.consume.handler_run import HandlerRun
+lazy from corgi.client.transport.fetching import FetchTarget, fetch_first
 
 CHECK_S = (0.02, 0.5)  # the shortest and the longest pause while work is left
 

@@ -8,7 +8,6 @@ from typing import Any, Final, Literal, TypedDict, cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import retry_topic
-from corgi.base.topic_settings import ParsedSettings
 from corgi.client.arguments import (
     NAME_MAX,
     Duration,
@@ -22,14 +21,15 @@ from corgi.client.arguments import (
     start_at,
     topic_name,
 )
-from corgi.client.codecs import Codec
-from corgi.client.consume.patterns import is_pattern, name_or_pattern
-from corgi.client.core.membership import MemberOptions
 from corgi.client.core.options import PREFETCH_BYTES, PREFETCH_BYTES_MAX
-from corgi.client.core.slices import SLICES_MAX, SLICES_SHARED
-from corgi.client.core.subscriber import Start
 from corgi.client.defaults import DefaultText
-from corgi.client.transport.shell import Shell
+lazy from corgi.base.topic_settings import ParsedSettings
+lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.patterns import is_pattern, name_or_pattern
+lazy from corgi.client.core.membership import MemberOptions
+lazy from corgi.client.core.slices import SLICES_MAX, SLICES_SHARED
+lazy from corgi.client.core.subscriber import Start
+lazy from corgi.client.transport.shell import Shell
 
 Order = Literal["key", "partition", "none"]
 Semantics = Literal["at_least_once", "at_most_once", "exactly_once"]

@@ -10,14 +10,14 @@ from typing import Generic, Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, group_name, seconds
-from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.runner import Decode
-from corgi.client.consume.leases.pump import OnRevoked, Pump
 from corgi.client.consume.options import session_milliseconds, topic_names
-from corgi.client.consume.received import Received
 from corgi.client.consume.retry_policy import ATTEMPTS_MAX, SHORT_BACKOFF, SHORT_BACKOFF_MAX, RetryPolicy
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import ROOM_MAX
+lazy from corgi.client.consume.failures import FailureHandler
+lazy from corgi.client.consume.handlers.runner import Decode
+lazy from corgi.client.consume.leases.pump import OnRevoked, Pump
+lazy from corgi.client.consume.received import Received
 
 V = TypeVar("V")
 PREFETCH_DEFAULT = 16

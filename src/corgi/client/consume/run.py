@@ -11,14 +11,6 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, StartAt, between, one_of, seconds
-from corgi.client.codecs import Codec
-from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handler_run import HandlerRun, required_routes
-from corgi.client.consume.handlers.batches import BatchLimits
-from corgi.client.consume.handlers.database_source import DatabaseSource
-from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
-from corgi.client.consume.handlers.supervision import SupervisedRun
-from corgi.client.consume.idle_runs import IdleRun, IdleRuns
 from corgi.client.consume.options import (
     DEFAULT_START,
     BatchOptions,
@@ -29,10 +21,18 @@ from corgi.client.consume.options import (
     consume_options,
     topic_names,
 )
-from corgi.client.consume.patterns import is_pattern
 from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, RetryPolicy
-from corgi.client.consume.store import LocalStatistics, Store
-from corgi.client.transport.shell import Shell
+lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.failures import FailureHandler
+lazy from corgi.client.consume.handler_run import HandlerRun, required_routes
+lazy from corgi.client.consume.handlers.batches import BatchLimits
+lazy from corgi.client.consume.handlers.database_source import DatabaseSource
+lazy from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
+lazy from corgi.client.consume.handlers.supervision import SupervisedRun
+lazy from corgi.client.consume.idle_runs import IdleRun, IdleRuns
+lazy from corgi.client.consume.patterns import is_pattern
+lazy from corgi.client.consume.store import LocalStatistics, Store
+lazy from corgi.client.transport.shell import Shell
 
 CONCURRENCY_MAX = 10_000
 BATCH_MAX = 10_000  # messages in one call of a batch handler, or one database transaction

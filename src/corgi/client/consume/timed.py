@@ -8,9 +8,14 @@ from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, as_bytes, between, group_name, seconds, topic_name
-from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
-from corgi.client.consume.leases.polls import PollTerms, poll
-from corgi.client.consume.leases.receipts import (
+from corgi.client.consume.options import check_queues
+from corgi.client.consume.retry_policy import ATTEMPTS, checked_attempts
+from corgi.client.publish.publishing import Key
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
+lazy from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
+lazy from corgi.client.consume.leases.polls import PollTerms, poll
+lazy from corgi.client.consume.leases.receipts import (
     REQUEST_VERDICTS_MAX,
     Leased,
     Verdict,
@@ -18,11 +23,6 @@ from corgi.client.consume.leases.receipts import (
     lease_seconds,
     settle,
 )
-from corgi.client.consume.options import check_queues
-from corgi.client.consume.retry_policy import ATTEMPTS, checked_attempts
-from corgi.client.publish.publishing import Key
-from corgi.client.transport.requests import route_of
-from corgi.client.transport.shell import Shell
 
 
 class Leases:

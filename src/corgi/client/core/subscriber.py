@@ -16,7 +16,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple
 
-import crc32c
+lazy import crc32c
 
 from corgi.base.backoff import Backoff
 from corgi.base.batch import ATTRIBUTE_CONTROL, CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD, BatchHeader, parse_header

@@ -9,10 +9,10 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import flows
-from corgi.base.flows import Entry, EntryKind
 from corgi.client.arguments import as_datetime
-from corgi.client.flows.journal import Journal
+lazy from corgi.base import flows
+lazy from corgi.base.flows import Entry, EntryKind
+lazy from corgi.client.flows.journal import Journal
 
 StepState = Literal[
     "succeeded", "failed", "waiting", "timed_out", "cancelled", "sent", "set_aside", "abandoned", "old", "new"

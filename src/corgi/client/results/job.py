@@ -14,17 +14,17 @@ from corgi.base.ids import Offset
 from corgi.base.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
 from corgi.client.flows.listing import JobStep
-from corgi.client.flows.requests import send_value
-from corgi.client.flows.step_reader import StepReader
-from corgi.client.results.ids import ANY_PARTITION, JobAddress
-from corgi.client.results.watch import JobWatch, Report, ask_about
-from corgi.client.transport.requests import ask_for, route_of
-from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
-from corgi.client.values.supplements import supplemented
-from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
-from corgi.wire.group_bounds import NAME_CHARS_MAX
-from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply, JobQuery, JobReport
+lazy from corgi.client.flows.requests import send_value
+lazy from corgi.client.flows.step_reader import StepReader
+lazy from corgi.client.results.ids import ANY_PARTITION, JobAddress
+lazy from corgi.client.results.watch import JobWatch, Report, ask_about
+lazy from corgi.client.transport.requests import ask_for, route_of
+lazy from corgi.client.transport.shell import Shell
+lazy from corgi.client.values.supplements import supplemented
+lazy from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
+lazy from corgi.wire.group_bounds import NAME_CHARS_MAX
+lazy from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply, JobQuery, JobReport
 
 R = TypeVar("R")
 

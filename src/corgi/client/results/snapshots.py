@@ -6,14 +6,14 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import source_of, token_of
 from corgi.base.part_names import is_batches_name
-from corgi.client.flows.listing import JobChild, JobStep
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
-from corgi.client.results.ids import job_id_of
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
-from corgi.client.transport.requests import info_of, route_of
+lazy from corgi.base.job_results import source_of, token_of
+lazy from corgi.client.flows.listing import JobChild, JobStep
+lazy from corgi.client.results.ids import job_id_of
+lazy from corgi.client.transport.requests import info_of, route_of
 
 CHECK_ID = "check the ID, or find the job by its key: corgi job list TOPIC --group workers --key KEY"
 

@@ -18,14 +18,14 @@ from corgi.client.core.links import Address, Done, Link
 from corgi.client.core.login import ClientLogin, Credentials
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import Routing
-from corgi.client.transport import tcp_state
 from corgi.client.transport.faults import guarded
-from corgi.client.transport.token_cache import TokenCache
-from corgi.client.transport.token_login import TokenLogin
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
 from corgi.wire.user_messages import Login, LoginReply
+lazy from corgi.client.transport import tcp_state
+lazy from corgi.client.transport.token_cache import TokenCache
+lazy from corgi.client.transport.token_login import TokenLogin
 
 WRITE_NOW_BYTES = 256 * KIB
 WRITE_HIGH = 1 * MIB

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.client.transport.provider_http import provider_timeout_s
+lazy from corgi.client.transport.provider_http import provider_timeout_s
 
 LOCK_WAIT_S = 5.0  # in addition to the time for a request to the provider
 _LOCK_POLL_S = 0.02

@@ -20,12 +20,12 @@ from typing import Any
 
 import msgspec
 
-from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.client.transport.login_files import LoginFiles
-from corgi.client.transport.oauth import REFUSALS, reason_in
-from corgi.client.transport.provider_http import request_json
-from corgi.client.transport.retry_after import JITTER, PAUSE_S_MAX, BusyError
+lazy from corgi.base.decoding import decode_or_none
+lazy from corgi.client.transport.oauth import REFUSALS, reason_in
+lazy from corgi.client.transport.provider_http import request_json
+lazy from corgi.client.transport.retry_after import JITTER, PAUSE_S_MAX, BusyError
 
 RENEWAL_SHARE = 0.5  # of a token's lifetime
 ASSUMED_LIFETIME_S = 3600.0  # if the provider states none; the nodes know the real one

@@ -24,10 +24,10 @@ from corgi.client.core.queue_workers import QueueWorkers
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.client.transport.faults import error_of, guarded
-from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.unobserved import UnobservedFailures
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.receiver import Scratch
+lazy from corgi.client.transport.token_cache import TokenCache
 
 logger = logging.getLogger("corgi.client")
 SEEDS_S = 0.250  # how long to wait for the other seeds, to check that all belong to one cluster

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from corgi.base.errors import CorgiError
-from corgi.client.transport.oauth import REFUSALS, basic_authorization, reason_in
 from corgi.client.transport.password_file import PasswordFile
-from corgi.client.transport.provider_http import check_url, request_json
-from corgi.client.transport.retry_after import Pause
+lazy from corgi.client.transport.oauth import REFUSALS, basic_authorization, reason_in
+lazy from corgi.client.transport.provider_http import check_url, request_json
+lazy from corgi.client.transport.retry_after import Pause
 
 TokenSource = Callable[[], str | Awaitable[str]]
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from random import Random
-from types import ModuleType
+from types import LazyImportType, ModuleType
 
 SHARE = 0.5  # of the seeds shrink limits
 EACH = 0.5  # probability that such a seed shrinks a given limit
@@ -125,6 +125,8 @@ def unknown() -> list[str]:
 def shrunk(chosen: Chosen) -> Iterator[None]:
     """Apply the chosen limits inside the block."""
     originals = {limit: value for limit in chosen if (value := _value(*limit)) is not None}
+    if chosen:
+        _resolve_lazy_imports()
     loaded = _modules() if chosen else []
     patched = [
         (module, name, original, chosen[owner, name])
@@ -155,6 +157,16 @@ def _value(module: str, name: str) -> int | None:
         return getattr(import_module(f"corgi.{module}"), name, None)
     except ModuleNotFoundError:
         return None
+
+
+def _resolve_lazy_imports() -> None:
+    """Load now what a run might load later. A module would otherwise keep what it has derived from a small value."""
+    seen: set[ModuleType] = set()
+    while modules := [module for module in _modules() if module not in seen]:
+        seen.update(modules)
+        for module in modules:
+            for name in [name for name, value in vars(module).items() if type(value) is LazyImportType]:
+                getattr(module, name)
 
 
 def _modules() -> list[ModuleType]:
