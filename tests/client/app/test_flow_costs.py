@@ -9,7 +9,9 @@ from app_support import app_of, until_state, working
 
 import corgi
 from corgi.broker.key_index.key_search import KeySearch
+from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.flows.journals import Journals
+from corgi.broker.queues.flows.records import is_head_key
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay import journal_updates
 
@@ -224,6 +226,23 @@ async def test_steps_of_one_batch_share_a_search(virtual_cluster, monkeypatch):
     monkeypatch.setattr(KeySearch, "newest", lambda *arguments: searches.append(1) or newest(*arguments))
     assert {step.name for step in (await job.status()).steps} == set(map(str, range(30)))
     assert len(searches) < 10
+
+
+async def test_new_flow_is_searched_for_once(virtual_cluster, monkeypatch):
+    app, searched, candidates = app_of(virtual_cluster), [], NewestMessages.candidates
+
+    def noting(self, group, log, keys):
+        searched.extend(filter(is_head_key, keys))
+        return candidates(self, group, log, keys)
+
+    @app.job()
+    async def once(job: corgi.Context) -> int:
+        return await job.step("only", same, 1)
+
+    monkeypatch.setattr(NewestMessages, "candidates", noting)
+    async with working(app):
+        assert await (await once.submit()).result() == 1
+    assert len(searched) == 1
 
 
 async def test_worker_keeps_a_journal_beyond_its_budget(virtual_cluster, read_from_log, monkeypatch):

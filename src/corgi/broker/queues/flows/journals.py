@@ -119,7 +119,7 @@ class Journals:
         self._host = host
         self._newest = newest
         self._read = read
-        self._heads: dict[bytes, Head] = {}  # the most recently used comes last
+        self._heads: dict[bytes, Head | None] = {}  # the most recently used comes last; None is a flow about to begin
         self._waiting: deque[_Change] = deque()
         self._waiting_weight = 0
         self._applying: list[_Change] = []
@@ -208,7 +208,7 @@ class Journals:
     async def heads(self, tokens: Collection[bytes]) -> dict[bytes, Head | None]:
         """Return the stored heads. Outside a round they may be outdated at once."""
         found: dict[bytes, Head | None] = {token: self._heads.get(token) for token in tokens}
-        if missing := [token for token, head in found.items() if head is None]:
+        if missing := [token for token in found if token not in self._heads]:
             for token, value in (await self._values(missing, are_rare=True)).items():
                 found[token] = decoded(records.HEAD, value)
         return found
@@ -303,10 +303,10 @@ class Journals:
         return None
 
     def _remember(self, round_: Round, before: dict[bytes, Head | None]) -> None:
-        self.cursors = round_.cursors
+        self.cursors, read = round_.cursors, set(round_.read)
         for token, head in round_.heads.items():
             self._heads.pop(token, None)
-            if head is not None:
+            if head is not None or token in read:
                 self._heads[token] = head
             if token in round_.changed and (was := _watched(before[token])) != (watched := _watched(head)):
                 self.watched.replace(token, was, watched)
