@@ -29,7 +29,7 @@ HANDLES = {
     "JobBatch", "JobTopic", "SubmittedJob",
     "BlockingFunctionJob", "FunctionJob", "BlockingSaga", "Saga", "CheckpointTable", "StepDatabase",
     "App", "AsyncFunction", "BlockingContext", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",
-    "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
+    "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover", "ListedJob", "NamedSelection",
 }  # fmt: skip
 NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
 HOLD_A_LEASE = {"Delivered", "Received"}  # tested with the consumers

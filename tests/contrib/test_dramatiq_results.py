@@ -1,7 +1,9 @@
 """A Dramatiq worker stores results in batches, acknowledges only after that, and prefetches more for short tasks."""
 
 import asyncio
+import sys
 import threading
+import traceback
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -91,6 +93,12 @@ def test_call_waits_for_a_pending_result(shop, writes, call):
     assert (has_waited, shop.backend.get_result(message), shop.stats().unsettled) == (True, 1, 0)
 
 
+def is_blocked_in(function):
+    """Return whether a thread waits for pending results below this function."""
+    stacks = ["".join(traceback.format_stack(frame)) for frame in sys._current_frames().values()]
+    return any(f"in {function}" in stack and "pending_results.py" in stack for stack in stacks)
+
+
 def test_later_task_sends_only_after_a_pending_result(shop, writes):
     def send_on():
         shop.calls.append("sending")
@@ -102,7 +110,7 @@ def test_later_task_sends_only_after_a_pending_result(shop, writes):
         eventually_sync(lambda: writes.sizes)
         sender.send()
         eventually_sync(lambda: "sending" in shop.calls)
-        threading.Event().wait(0.2)
+        eventually_sync(lambda: "sent" in shop.calls or is_blocked_in("send_on"))
         calls = list(shop.calls)
         writes.allowed.set()
         shop.broker.join("default", timeout=PATIENCE_MS)

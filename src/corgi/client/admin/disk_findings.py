@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 FREE_SPACE = "trim or delete topics, shorten retention, or add disk space"
 TOPICS_MAX = 3  # named in a finding
 TREND_S = 3600.0  # the period of a node's forecast
-FINISHED_BYTES_MIN = 16 * MIB  # deleting less frees no noticeable space
+FINISHED_BYTES_MIN = 16 * MIB  # deleting less frees no noticeable space, unless a disk is full
 SMALL_SHARE = 0.1  # of the space lost in that period: topics that hold less are not the cause
 
 
@@ -45,7 +45,8 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
             text = f"the disk of node {reply.node} will be full in about {format_duration(left_s)} at the present rate"
             warnings.append(("disk-filling", f"{text}: {_filling_remedy(reply, left_s)}"))
     usages = sorted((usage for reply in replies for usage in reply.disk_usage), key=lambda usage: usage.finished_bytes)
-    queues = {usage.topic: usage for usage in usages if usage.finished_bytes > max(usage.bytes / 2, FINISHED_BYTES_MIN)}
+    least = 0 if any(reply.counters.get("disk_full") for reply in replies) else FINISHED_BYTES_MIN
+    queues = {usage.topic: usage for usage in usages if usage.finished_bytes > max(usage.bytes / 2, least)}
     for name, usage in sorted(queues.items()):
         text = f"the queue {name} keeps {format_bytes(usage.finished_bytes)} of finished jobs"
         alter = f"corgi topic alter {name} --config"

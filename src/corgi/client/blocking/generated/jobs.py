@@ -28,7 +28,7 @@ class Jobs:
         task_id: str | None = None,
         task_name: str | None = None,
     ) -> Page[Job]:
-        """Return a page of a topic's jobs, by state and key. Finished jobs are listed while their messages are stored.
+        """Return a page of jobs, by state and key. A finished job is listed while its message or letter is stored.
 
         Without a key, the jobs in one unfinished state are sorted by partition and offset, or delayed ones by due time.
         Any other listing has the delayed jobs first, and then the latest published first.
