@@ -373,11 +373,8 @@ class DeadLetters:
         """Submit the copies for other Paxos groups together. Once all are stored, submit the settlement."""
         errors: list[int] = []
 
-        def copied(copy: _Copy, outcome: Outcome) -> None:
-            if outcome.error == DEDUP_IDS_FULL and copy.dedup_id is not None and job.target is None:
-                submit(copy._replace(dedup_id=None))  # a possible duplicate is better than a blocked key
-                return
-            errors.append(OK if outcome.error == DUPLICATE else outcome.error)
+        def copied(error: int) -> None:
+            errors.append(error)
             if len(errors) < len(copies):
                 return
             if any(errors):
@@ -385,22 +382,28 @@ class DeadLetters:
             else:
                 self._settle(job, home)
 
-        def submit(copy: _Copy) -> None:
-            records = []
-            if copy.dedup_id is not None:
-                token = self._host.random.getrandbits(8 * dedup.TOKEN_BYTES).to_bytes(dedup.TOKEN_BYTES, "big")
-                records.append(data_record(dedup.DedupEntry(copy.dedup_id, token, d.COPY_WINDOW_MS)))
-            body = encode_data(copy.appends, _ATOMIC, records)
-            done = partial(copied, copy)
-            self._host.submit(copy.group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, fence=Unfenced.COPY)
-
         if job.part.ended:  # the next leader would store the same letters
             job.done(NOT_LEADER)
         elif not copies:
             self._settle(job, home)
         else:
             for copy in copies:
-                submit(copy)
+                self._submit_copy(job, copy, copied)
+
+    def _submit_copy(self, job: _Job, copy: _Copy, then: Callable[[int], None]) -> None:
+        def done(outcome: Outcome) -> None:
+            if outcome.error == DEDUP_IDS_FULL and copy.dedup_id is not None and job.target is None:
+                # A possible duplicate is better than a blocked key.
+                self._submit_copy(job, copy._replace(dedup_id=None), then)
+            else:
+                then(OK if outcome.error == DUPLICATE else outcome.error)
+
+        records = []
+        if copy.dedup_id is not None:
+            token = self._host.random.getrandbits(8 * dedup.TOKEN_BYTES).to_bytes(dedup.TOKEN_BYTES, "big")
+            records.append(data_record(dedup.DedupEntry(copy.dedup_id, token, d.COPY_WINDOW_MS)))
+        body = encode_data(copy.appends, _ATOMIC, records)
+        self._host.submit(copy.group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, fence=Unfenced.COPY)
 
     def _settle(self, job: _Job, appends: list[_Append]) -> None:
         def applied(outcome: Outcome) -> None:
