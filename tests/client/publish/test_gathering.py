@@ -9,6 +9,7 @@ import pytest
 
 from corgi import CorgiError
 from corgi.base import levels
+from corgi.base.job_headers import FOLLOW_UP
 from corgi.broker.delays import deduplication
 from corgi.client.publish.gathering import ALONE_MAX, Gatherer
 from corgi.client.publish.once import Once, publish_in_order
@@ -72,6 +73,26 @@ async def test_concurrent_jobs_share_a_request(virtual_cluster, mq, sent, option
     await asyncio.sleep(1)
     await mq.run(echo, "t", group="workers", results=True, until_idle=True)
     assert [int(await job.result()) for job in jobs] == list(range(MANY))
+
+
+@pytest.mark.parametrize("option", ["delay", "unique"])
+async def test_concurrent_jobs_of_a_key_keep_their_order(virtual_cluster, mq, option):
+    await mq.topics.create("t", kind="tasks")
+
+    def submit(number):
+        value = str(number) + " " * 70_000 * (number == 30)  # too large to share a request
+        return mq.submit("t", value, key="k", **{option: "2s" if option == "delay" else str(number)})
+
+    await asyncio.gather(*map(submit, range(MANY)))
+    await asyncio.sleep(3)
+    assert await values(mq) == list(range(MANY))
+
+
+async def test_follow_ups_share_no_request_with_new_messages(virtual_cluster, mq, sent):
+    await mq.topics.create("t", kind="tasks", partitions=1)
+    follows = [[FOLLOW_UP] * (n % 2) for n in range(MANY)]
+    await asyncio.gather(*[mq.publish("t", b"", headers=one, dedup_id=str(n)) for n, one in enumerate(follows)])
+    assert sent[PublishEach] == 2
 
 
 async def test_id_that_is_repeated_in_one_request_is_stored_once(virtual_cluster, mq):

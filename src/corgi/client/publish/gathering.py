@@ -16,6 +16,7 @@ from typing import NamedTuple, cast
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.base.records import Header
 from corgi.client.transport.requests import ask, ask_for, error_in, retryable_error, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import current_call, write_call
@@ -26,12 +27,19 @@ GATHERED_BYTES = 128 * 1024  # they are stored as one batch
 
 
 class Item(NamedTuple):
-    """A publish, the Paxos group of its partition, and the size limit of a batch in its topic."""
+    """A publish, the Paxos group of its partition, and the size limit of a batch in its topic.
+
+    Attributes:
+        is_ordered: It must not be overtaken by a later call, which a shared request cannot promise.
+        marks: The headers by which a full disk or topic accepts it. A command is accepted only if all its records are.
+    """
 
     request: PublishOnce
     batch: bytes
     group: int
     bytes_max: int
+    is_ordered: bool
+    marks: tuple[Header, ...]
 
     def fits(self, count: int, size: int) -> bool:
         """Return whether it can join this many items of this total size."""
@@ -68,7 +76,7 @@ class Gatherer:
         """Publish an item, as a step of a ``write_call``. Raises CorgiError."""
         self._in_flight += 1
         try:
-            if self._in_flight > ALONE_MAX and self._can_share(item):
+            if self._in_flight > ALONE_MAX and not item.is_ordered and self._can_share(item):
                 began = self.shell.loop.time()
                 if (reply := _result_of(await self._wait(self._gather(item, timeout_s)))) is not None:
                     return reply
@@ -122,7 +130,7 @@ class Gatherer:
     def _gather(self, item: Item, timeout_s: float) -> asyncio.Future[_Outcome]:
         self.shell.check_loop()
         request = item.request
-        key = request.topic, request.partition, request.is_delayed, request.window_ms, timeout_s
+        key = request.topic, request.partition, request.is_delayed, request.window_ms, timeout_s, item.marks
         gathering = self._open.get(key)
         if gathering is None or not item.fits(len(gathering.items), gathering.size):
             gathering = self._open[key] = _Gathering([], [])

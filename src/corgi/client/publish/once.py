@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX, UNIQUE
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
@@ -80,7 +81,7 @@ async def publish_in_order(
     invalid: tuple[int, CorgiError] | None = None
     for position, (fields, once) in enumerate(messages):
         try:
-            item = _addressed(route, *_draft(shell, fields, None, once, _new_token(shell)), fields[0], partition)
+            item = _addressed(route, *_draft(shell, fields, None, once, _new_token(shell)), fields, partition)
         except CorgiError as error:
             invalid = position, error
             break
@@ -125,7 +126,7 @@ async def send_once(
     began = shell.loop.time()
     route = await route_of(shell, topic_name(topic), timeout_s)
     timeout_s = time_left(shell, timeout_s, began) or shell.options.publish_timeout_s
-    item = _addressed(route, request, batch, selector, fields[0], partition)
+    item = _addressed(route, request, batch, selector, fields, partition)
     return item.request.partition, await gatherer.send(item, timeout_s)
 
 
@@ -151,11 +152,14 @@ def _draft(
 
 
 def _addressed(
-    route: TopicRoute, request: PublishOnce, batch: bytes, selector: bytes, key: bytes | None, partition: int | None
+    route: TopicRoute, request: PublishOnce, batch: bytes, selector: bytes, fields: Fields, partition: int | None
 ) -> Item:
+    key, _, headers = fields
+    is_ordered = not request.dedup_id and (key is not None or partition is not None)
+    marks = tuple([header for header in headers if header[0] in (FOLLOWS, RETRY_OF)])
     partition = partition_of_id(route, selector, key, partition)
     request = replace(request, topic=route.topic, partition=partition)
-    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max)
+    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, is_ordered, marks)
 
 
 def _identity(
