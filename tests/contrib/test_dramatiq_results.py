@@ -131,15 +131,18 @@ def test_thread_stores_a_result_that_cannot_wait(shop, writes, reason):
     assert (shop.backend.get_result(message), writes.sizes) == (value, [])
 
 
-def test_refused_result_fails_only_its_message(shop, monkeypatch):
+@pytest.mark.parametrize("error", [corgi.CorgiError("invalid-argument", "not this one"), OverflowError("not this one")])
+def test_refused_result_fails_only_its_message(shop, monkeypatch, error):
     put = ResultStore.put
 
     async def refuse_all(_store, _mq, items, **_):
+        if isinstance(error, OverflowError):
+            raise error
         return set(range(len(items)))
 
     async def refuse_one(store, mq, key, value, **options):
         if b"unwanted" in value:
-            raise corgi.CorgiError("invalid-argument", "not this one")
+            raise error
         return await put(store, mq, key, value, **options)
 
     monkeypatch.setattr(ResultStore, "put_many", refuse_all)

@@ -396,9 +396,9 @@ class _Consumer(Consumer):
             if delivery.claim():
                 self.requeue([delivery])
 
-    def _fail_refused(self, finished: MessageProxy, cause: CorgiError) -> None:
+    def _fail_refused(self, finished: MessageProxy, cause: Exception) -> None:
         message = _Delivery(finished.copy(), finished.received, self.source)  # its thread clears its exception
-        error = RequestRefused(cause)
+        error = RequestRefused(cause) if isinstance(cause, CorgiError) else cause
         logger.error("the result of message %s was refused: %s", message.message_id, error)
         _fail_unstored(self._broker, message, error, error)
         self._reject(message)

@@ -35,7 +35,7 @@ class PendingResult(NamedTuple):
     key: str
     value: bytes
     expires_s: float
-    on_refused: Callable[[CorgiError], None]
+    on_refused: Callable[[Exception], None]
 
 
 class PendingResults:
@@ -100,7 +100,7 @@ class PendingResults:
         current_task.set(first.task)
         failed = set(range(len(batch)))
         if (mq := self._client.connection.current) is not None:
-            with suppress(CorgiError):
+            with suppress(Exception):  # each gets its own error below
                 items = [(one.key, one.value) for one in batch]
                 failed = await first.store.put_many(mq, items, expires_s=first.expires_s)
         for index, result in enumerate(batch):
@@ -115,7 +115,7 @@ class PendingResults:
         current_task.set(result.task)
         try:
             await request(self._client.connection, put)
-        except CorgiError as error:
+        except Exception as error:  # noqa: BLE001 - it fails the task, as it would in the task's thread
             _is_failing.set(True)
             try:
                 await asyncio.to_thread(result.on_refused, error)
