@@ -6,6 +6,7 @@ import pytest
 from app_support import Order, app_of, until_state, working
 
 import corgi
+from corgi.broker.queues.flows import sleeps
 from corgi.broker.queues.steering import job_lists
 from corgi.client import pages
 from corgi.client.admin.job_lookup import JobQueue, job_in_any_state, search_jobs
@@ -244,3 +245,21 @@ async def test_listing_by_key_does_not_examine_the_other_waiting_jobs(virtual_cl
         monkeypatch.setattr(job_lists, "_state_of", lambda *args: examined.append(args[1]) or state_of(*args))
         assert (await job_in_any_state((await app.client()).jobs, jobs[0].id, "workers")).state == "waiting"
         assert set(examined) == {0}
+
+
+async def test_sleep_that_has_ended_by_the_date_can_run_now(virtual_cluster, monkeypatch):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def nap(job: corgi.Context) -> None:
+        await job.sleep("nap", "1h")
+
+    async with working(app):
+        mq, job = await app.client(), await nap.submit()
+        await until_state(job, "waiting")
+        with pytest.raises(corgi.CorgiError, match="job-waiting"):
+            await mq.jobs.run_now(job.id, **G)
+        is_asleep = sleeps.is_asleep
+        monkeypatch.setattr(sleeps, "is_asleep", lambda *args: is_asleep(*args[:-1], args[-1] + 3_600_000))  # an outage
+        await mq.jobs.run_now(job.id, **G)
+        assert "expedited" in [event.kind for event in (await mq.trace(job.id))[0].events]

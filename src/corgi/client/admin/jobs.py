@@ -100,6 +100,11 @@ class Job(msgspec.Struct, frozen=True):
     ended_ms: int = 0
 
     @property
+    def postponed(self) -> bool:
+        """Whether it is waiting."""
+        return self.state == "waiting"
+
+    @property
     def job_id(self) -> str:
         """The ID for `mq.job`, or "" if the message was published."""
         return submitted_id(self.message, self.id if self.message.offset < 0 else "", self.due_ms)

@@ -62,6 +62,16 @@ class QueueStats(msgspec.Struct, frozen=True):
         """The messages that are ready, running, retrying or waiting."""
         return self.ready + self.running + self.retrying + self.waiting
 
+    @property
+    def failing(self) -> int:
+        """The retrying messages."""
+        return self.retrying
+
+    @property
+    def postponed(self) -> int:
+        """The waiting messages."""
+        return self.waiting
+
 
 class QueueLimits(TypedDict, total=False):
     """The limits of a consumer group. A rate is text such as "10/s", "100/m", "3/5m", "50/h" or "1/d".

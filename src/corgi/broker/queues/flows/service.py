@@ -250,7 +250,7 @@ class Flows(Service):
     async def is_asleep(self, part: Partition, offset: Offset) -> bool:
         """Return whether a postponed job would only wait again if it ran now. Raises CorgiError."""
         found = (await self._heads_at(part, [offset])).get(offset)
-        return found is not None and await sleeps.is_asleep(await self.journals_of(part), *found)
+        return found is not None and await sleeps.is_asleep(await self.journals_of(part), *found, self._host.wall_ms())
 
     async def _heads_at(self, part: Partition, offsets: Collection[Offset]) -> dict[Offset, tuple[bytes, Head]]:
         if not (offsets and self.has_steps(part.log.topic)):

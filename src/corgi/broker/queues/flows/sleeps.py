@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from corgi.base import flows
 from corgi.base.flows import EntryKind
 from corgi.broker.queues.flows.journals import Journals
 from corgi.broker.queues.flows.records import Head
 
 
-async def is_asleep(journals: Journals, token: bytes, head: Head) -> bool:
+async def is_asleep(journals: Journals, token: bytes, head: Head, now_ms: int) -> bool:
     """Return whether a flow has a sleep, a backoff or a wait that has not ended, and no child without an outcome.
 
-    An attempt checks on such a child, whose topic may have been deleted. Raises CorgiError.
+    An attempt checks on such a child, whose topic may have been deleted. A stored deadline can pass before the
+    postponement does, which does not count an outage. Raises CorgiError.
     """
     waits: dict[str, int] = {}  # by the name of a sleep or a mailbox, how many values have arrived since it began
+    ends_ms: dict[str, float] = {}
     mailboxes: dict[str, str] = {}  # by the name of a wait
     calls: set[str] = set()
     outcomes: set[str] = set()
@@ -30,6 +34,7 @@ async def is_asleep(journals: Journals, token: bytes, head: Head) -> bool:
                     waits[name] += 1 if entry.kind == EntryKind.SENT else -1
             elif entry.kind in (EntryKind.SLEEP, EntryKind.WAIT) or entry.state == flows.BACKOFF:
                 waits[name] = 0
+                ends_ms[name] = inf if entry.number < 0 else entry.time_ms + entry.number
             elif entry.kind == EntryKind.CALL:
                 calls.add(name)
                 children[f"{entry.generation} {entry.name}"] = entry.number
@@ -37,5 +42,5 @@ async def is_asleep(journals: Journals, token: bytes, head: Head) -> bool:
                 outcomes.add(entry.name)
             elif entry.kind in (EntryKind.ELAPSED, EntryKind.STEP, EntryKind.CANCELLED):
                 waits.pop(name, None)
-    has_wait = any(values <= 0 for name, values in waits.items() if name not in calls)
-    return has_wait and len(outcomes) >= sum(children.values())
+    open_ends_ms = [ends_ms[name] for name, values in waits.items() if values <= 0 and name not in calls]
+    return min(open_ends_ms, default=0) > now_ms and len(outcomes) >= sum(children.values())
