@@ -476,7 +476,7 @@ def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, caps
     queue("pause", name, "tenant")
     limits = {"key_concurrency": 1, "key_rate": None, "concurrency": 3, "rate": "5/m"}
     configured = queue("configure", name, "--rate", "5/m", "--concurrency", "3", "--key-rate", "none")
-    assert configured == limits | {"paused": False, "paused_keys": ["tenant"]}
+    assert configured == limits | {"paused": False, "paused_keys": ["tenant"], "key_limits": []}
     queue("resume", name, "tenant")
     assert queue("stats", name) == {
         "ready": 2,
@@ -485,7 +485,6 @@ def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, caps
         "delayed": 0,
         "dead": 0,
         "paused": False,
-        "failing": 0,
         "waiting": 0,
     }
     assert main(["queue", "purge", name, "--group", "app", "--cluster", servers]) != 0
