@@ -53,8 +53,8 @@ from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.timers import due_time, same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.ids import is_job_id, named, unlocated
+from corgi.client.results.options import OutboxJobOptions
 from corgi.client.results.outbox_jobs import (
-    OutboxJobOptions,
     OutboxValue,
     check_outbox_jobs,
     check_outbox_requests,

@@ -16,7 +16,7 @@ from corgi.client.publish.publishing import Item, Key, check_items
 from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import named, parse_id
 from corgi.client.results.job import SubmittedJob
-from corgi.client.results.submitting import RequestOptions, SubmitOptions
+from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.values.supplements import headers_for
 
 V = TypeVar("V")

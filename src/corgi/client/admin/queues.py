@@ -14,6 +14,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
 from corgi.base.settlements import Cause
+from corgi.client.admin.queue_controls import QueueLimits
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -33,14 +34,7 @@ from corgi.wire.queue_messages import (
     SettleMessagesReply,
 )
 lazy from corgi.client.admin.missing_results import ending_tasks
-lazy from corgi.client.admin.queue_controls import (
-    GroupQueues,
-    QueueControls,
-    QueueLimits,
-    QueueStats,
-    change_of,
-    own_change_of,
-)
+lazy from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueStats, change_of, own_change_of
 lazy from corgi.client.admin.unknown_groups import check_group
 lazy from corgi.client.admin.worker_lists import WorkerDescription, worker_page
 lazy from corgi.client.pages import Load, Page, PageBudget, bad_cursor

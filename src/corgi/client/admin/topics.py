@@ -17,6 +17,7 @@ from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.base.job_results import source_of
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.topic_settings import ParsedSettings
+from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.stored_sizes import StoredSize, measure
 from corgi.client.arguments import (
     OFFSET_MAX,
@@ -53,7 +54,6 @@ from corgi.wire.messages import (
 lazy from corgi.base.queue_parts import TREATMENTS, parts_of_topic
 lazy from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
 lazy from corgi.client.admin import result_topics
-lazy from corgi.client.admin.generated_settings import TopicSettings
 lazy from corgi.client.admin.setting_texts import setting_text
 lazy from corgi.client.admin.unused_settings import warn_of_unused_settings
 lazy from corgi.client.pages import PAGE_BYTES, Load

@@ -10,11 +10,12 @@ from typing import Annotated, Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unp
 from uuid import uuid4
 
 from corgi.base.errors import CorgiError
+from corgi.client.app.operations import StepArguments
 from corgi.client.arguments import Duration, Headers, Time
 from corgi.client.messages import Message
 lazy from corgi.base import flows
 lazy from corgi.client.app.mailbox import Values
-lazy from corgi.client.app.operations import AnyCallee, Callee, Operations, StepArguments, child_of
+lazy from corgi.client.app.operations import AnyCallee, Callee, Operations, child_of
 lazy from corgi.client.app.saga import BlockingSaga, Saga
 lazy from corgi.client.app.step_types import value_type
 lazy from corgi.client.consume.delivered import Delivered

@@ -18,6 +18,7 @@ from corgi.client.blocking.generated.submitted_job import SubmittedJob as Blocki
 from corgi.client.messages import Message
 from corgi.client.pages import Page
 from corgi.client.results.job import JobStatus, SubmittedJob
+from corgi.client.results.options import OutboxJobOptions, RequestOptions, SubmitOptions
 lazy from corgi.client.admin.jobs import AnyState
 lazy from corgi.client.app.context import Context
 lazy from corgi.client.app.declarations import GROUP, FunctionQueue, missing_topic, resolve
@@ -34,8 +35,7 @@ lazy from corgi.client.flows.replay.following import following, running_job
 lazy from corgi.client.publish.publishing import Key, check_items, pair_of
 lazy from corgi.client.results.batches import BatchOptions, JobBatch
 lazy from corgi.client.results.ids import JobAddress, named, parse_id
-lazy from corgi.client.results.outbox_jobs import OutboxJobOptions, OutboxValue
-lazy from corgi.client.results.submitting import RequestOptions, SubmitOptions
+lazy from corgi.client.results.outbox_jobs import OutboxValue
 
 A = TypeVarTuple("A")  # the type of the argument, if there is one
 V = TypeVar("V")

@@ -6,7 +6,8 @@ import inspect
 from typing import Any, Protocol, Unpack, runtime_checkable
 
 from corgi.base.errors import CorgiError
-from corgi.client.results.outbox_jobs import OutboxJobOptions, OutboxValue
+from corgi.client.results.options import OutboxJobOptions
+from corgi.client.results.outbox_jobs import OutboxValue
 
 
 @runtime_checkable

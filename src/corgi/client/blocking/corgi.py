@@ -57,7 +57,7 @@ from corgi.client.messages import Message, Receipt
 from corgi.client.publish.prepared import Check
 from corgi.client.publish.publishing import DelayedPublishOptions, Key, PublishOptions, Value
 from corgi.client.publish.timers import Timer as AsyncTimer
-from corgi.client.results.submitting import SubmitOptions
+from corgi.client.results.options import SubmitOptions
 from corgi.client.trace.events import EventKind
 from corgi.client.trace.model import TraceEvent, TracePlace
 from corgi.client.trace.records import EventStart

@@ -13,7 +13,8 @@ from corgi.client.publish.timers import timer_id
 from corgi.client.results.batches import BatchOptions, BatchSubmitter, JobBatch
 from corgi.client.results.ids import is_submitted, named, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address
-from corgi.client.results.submitting import RequestOptions, SubmitOptions, Submitter
+from corgi.client.results.options import RequestOptions, SubmitOptions
+from corgi.client.results.submitting import Submitter
 from corgi.client.transport.shell import Shell
 
 

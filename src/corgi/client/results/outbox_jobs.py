@@ -10,32 +10,20 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import token_of
 from corgi.base.records import Header
-from corgi.client.arguments import Duration, Time
 from corgi.client.codecs import Encoded, encode_undeclared
 from corgi.client.core.routing import TopicRoute
 from corgi.client.flows.requests import check_size, id_of_value, step_name
-from corgi.client.publish.job_options import Expiry
 from corgi.client.results.api import SubmitApi
 from corgi.client.results.ids import JobAddress, new_token, parse_id, unlocated
 from corgi.client.results.job import known_address
 from corgi.client.results.names import submit_named
 from corgi.client.results.snapshots import send_or_refuse
-from corgi.client.results.submitting import RequestOptions
 from corgi.client.transport.requests import ask_for
 from corgi.client.values.supplements import supplement_of, supplemented
 from corgi.wire.name_messages import ClaimName, ClaimNameReply
 from corgi.wire.outcome_messages import RecordJobs, RecordJobsReply
 
 RECORD_S = 300.0  # after a relay's crash, the leader searches all messages that have arrived since
-
-
-class OutboxJobOptions(RequestOptions, total=False):
-    """The options of a job that is submitted through an outbox; see ``Corgi.publish``."""
-
-    expires: Expiry | None
-    delay: Duration | None
-    deliver_at: Time | None
-    name: str | None
 
 
 class OutboxValue(NamedTuple):

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypedDict, TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -15,19 +15,20 @@ from corgi.base.errors import CorgiError, write_error
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.records import Header
 from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
-from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes, seconds, short_id, topic_name
+from corgi.client.arguments import Duration, Headers, OwnHeaders, as_bytes, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.direct import can_be_read_again
 from corgi.client.publish.gathering import Gatherer
-from corgi.client.publish.job_options import Expiry, job_headers
+from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.once import Once, send_once
-from corgi.client.publish.publishing import Key, Publisher, Value
+from corgi.client.publish.publishing import Publisher, Value
 from corgi.client.publish.timers import Timer, due_time, timer_parts
 from corgi.client.results.debouncing import submit_debounced
 from corgi.client.results.ids import JobAddress, job_name, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.names import submit_named
+from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.results.watch import JobWatch, ask_about
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import read_before_write, route_of, time_left
@@ -44,32 +45,6 @@ REFUSAL_WAIT_S = 0.1  # for the end of a request's publish, which has the same t
 EXPIRY_WAIT_S = 2.0  # for the leader to end an overdue job that holds a unique name
 NAME_ATTEMPTS = 5  # for a timer's name whose holders keep ending
 _NOT_ONCE = Once(None, None, None, None, None)
-
-
-class RequestOptions(TypedDict, total=False):
-    """The options of a request; see ``Corgi.publish``."""
-
-    key: Key
-    headers: Headers | None
-    partition: int | None
-    priority: int | None
-
-
-class SubmitOptions(RequestOptions, total=False):
-    """The options of a submitted job; see ``Corgi.publish``."""
-
-    timeout: Duration | None
-    expires: Expiry | None
-    delay: Duration | None
-    deliver_at: Time | None
-    dedup_id: str | None
-    dedup_for: Duration | None
-    timer_id: str | None
-    replace: bool
-    unique: str | None
-    debounce: Duration | None
-    debounce_max: Duration | None
-    name: str | None
 
 
 _NAMED_OPTIONS = RequestOptions.__optional_keys__ | {"name", "timeout", "expires", "delay", "deliver_at"}

@@ -30,7 +30,7 @@ from corgi.client.publish.job_options import Expiry
 from corgi.client.publish.prepared import Check, OpenTransaction
 from corgi.client.publish.publishing import Item, Key, Value
 from corgi.client.publish.receipts import Outcomes
-from corgi.client.results.submitting import RequestOptions
+from corgi.client.results.options import RequestOptions
 from corgi.client.trace.model import MessageTrace
 from corgi.client.transport.endpoint import Endpoint
 from corgi.wire.messages import StatusReply

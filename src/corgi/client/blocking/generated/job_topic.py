@@ -12,7 +12,7 @@ from corgi.client.blocking.generated.submitted_job import SubmittedJob
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
-from corgi.client.results.submitting import RequestOptions, SubmitOptions
+from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.typed_jobs import JobTopic as AsyncJobTopic
 from corgi.client.typed_jobs import R, V
 
