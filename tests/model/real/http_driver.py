@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import httpx
 
 import corgi
+from corgi import QueueStats
 from corgi.gateway.limits import WAIT_S_MAX
 from model.real.process_site import LeaseOverlay, Overlay, ProcessSite
 from waiting import PATIENCE_S
@@ -98,7 +99,7 @@ class _Jobs(Overlay):
 
 class _Queues(Overlay):
     async def stats(self, topic, **query):
-        return SimpleNamespace(**await self.site.request("GET", f"topics/{topic}/queues/stats", **query))
+        return QueueStats(**await self.site.request("GET", f"topics/{topic}/queues/stats", **query))
 
     async def peek(self, topic, key, **query):
         return list(map(_message, await self.site.request("GET", f"topics/{topic}/queue/messages", key=key, **query)))
