@@ -13,7 +13,7 @@ from typing import NamedTuple
 from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ports import ClientSession
 from corgi.broker.messages.fetch import Fetches
 from corgi.broker.service.answers import Send
 from corgi.broker.service.barriers import Barriers
@@ -23,6 +23,7 @@ from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.queries import COUNT_BITS
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.tasks import NoClient
 from corgi.core.delivery.committed import readable_end
 from corgi.core.delivery.parts import Part, PartAnswer
 from corgi.core.paxos.relay_messages import Relayed, RelayedPartition, RelayFetch, RelayLookup
@@ -119,21 +120,6 @@ class RelayedReads(Service):
         sent.done(message.partitions, memoryview(bytes(payload)))
 
 
-class _RemoteReader:
-    """The ``ClientSession`` of one relayed request. Its answer goes to the peer instead."""
-
-    closed = False
-
-    def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None: ...
-
-    def push(self, message: Message, payload: Sequence[Buffer]) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
-
-    def fail(self, error: CorgiError) -> None: ...
-
-
 class RelayedReadServer:
     """Serves the reads that other nodes pass on."""
 
@@ -163,7 +149,7 @@ class RelayedReadServer:
             results = tuple(map(_result_of, parts, answers, strict=True))
             self._send(sender, Relayed(message.number, results), b"".join(buffers))
 
-        self._fetches.begin(_RemoteReader(), parts, message.wait_ms, message.bytes_min, message.bytes_max, answer)
+        self._fetches.begin(NoClient(), parts, message.wait_ms, message.bytes_min, message.bytes_max, answer)
 
     def _on_lookup(self, sender: NodeId, message: RelayLookup, _payload: memoryview) -> None:
         self._host.driver.spawn(self._answer_lookup(sender, message))
@@ -176,7 +162,7 @@ class RelayedReadServer:
         self._send(sender, Relayed(message.number, (result,)), b"")
 
     async def _look_up(self, message: RelayLookup) -> RelayedPartition:
-        reader, wait_s = _RemoteReader(), message.wait_ms / 1000
+        reader, wait_s = NoClient(), message.wait_ms / 1000
         deadline = self._host.clock.now() + wait_s
         await self._barriers.current(reader, self._router.group_to_read(message.topic, message.partition), wait_s)
         group, log = self._router.to_read(message.topic, message.partition)
