@@ -127,6 +127,21 @@ def test_wait_in_an_actor_ends_at_its_timeout(node: Node, broker: CorgiBroker, w
         assert events.get(timeout=PATIENCE_S) == "timed out"
 
 
+@pytest.mark.parametrize(("timeout_ms", "has_passed"), [(1, True), (3_600_000, False)])
+def test_outage_is_a_timeout_once_the_callers_timeout_has_passed(node: Node, timeout_ms: int, has_passed: bool) -> None:
+    hasty = {"connect_timeout": 0.05, "request_timeout": 0.05}  # the client gives up before its caller does
+    broker, backend = CorgiBroker(node.servers, middleware=[], **hasty), CorgiBackend(node.servers, **hasty)
+    broker.declare_queue("default")
+    message = dramatiq.Message("default", "absent", (), {}, {})
+    with node.down():
+        with pytest.raises(dramatiq.ConnectionClosed) as joining:
+            broker.join("default", timeout=timeout_ms)
+        with pytest.raises(dramatiq.ConnectionClosed) as reading:
+            backend.get_result(message, block=True, timeout=timeout_ms)
+    assert isinstance(joining.value, QueueJoinTimeout) == has_passed
+    assert isinstance(reading.value, ResultTimeout) == has_passed
+
+
 def test_greenlet_waits_for_an_acknowledgement_until_its_timeout(node: Node) -> None:
     command = [sys.executable, "-c", ACKNOWLEDGE_UNDER_GEVENT, node.servers]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
@@ -22,7 +23,7 @@ from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing
 from dramatiq.results.errors import ResultFailure, ResultMissing, ResultTimeout
 
 from corgi import Corgi, CorgiError, Received
-from corgi._internal import CallAbandonedError, limits
+from corgi._internal import limits
 from corgi.contrib.jobs import (
     GROUP,
     ProcessClient,
@@ -237,7 +238,8 @@ class CorgiBroker(Broker):
 
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
         """Wait until a queue has no waiting, running or delayed messages. Meant for tests."""
-        topic, deadline = self._topic(queue_name), time.monotonic() + (timeout or 0) / 1000
+        topic = self._topic(queue_name)
+        deadline = math.inf if timeout is None else time.monotonic() + timeout / 1000
 
         def read_stats(mq: Corgi) -> Awaitable[Any]:
             return creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_task_queue(mq, topic))
@@ -245,11 +247,11 @@ class CorgiBroker(Broker):
         empty = 0
         while empty < 2:  # a message that moves from one count to another can be missed once
             limit = limits.REQUESTS if timeout is None else limits.answered_within(deadline - time.monotonic())
-            with _timing_out(QueueUnavailable):
+            with _timing_out(QueueUnavailable, deadline):
                 stats = _call(self._client, read_stats, limit)
             empty = 0 if stats.unsettled + stats.delayed else empty + 1
             if not empty:
-                if timeout is not None and time.monotonic() >= deadline:
+                if time.monotonic() >= deadline:
                     raise QueueJoinTimeout(queue_name)
                 time.sleep(JOIN_POLL_S)
 
@@ -423,7 +425,7 @@ class CorgiBackend(private.Backend):
         if not block:
             return super().get_result(message)
         wait_s = (DEFAULT_TIMEOUT if timeout is None else timeout) / 1000
-        with _timing_out(ResultUnavailable):
+        with _timing_out(ResultUnavailable, time.monotonic() + wait_s):
             result = self._read_result(self.build_message_key(message), wait_s, limits.answered_within(wait_s))
         if result is Missing:
             raise ResultTimeout(message)
@@ -573,12 +575,12 @@ def _call(
 
 
 @contextmanager
-def _timing_out(kind: type[ClusterUnavailable]) -> Iterator[None]:
-    """Report a call that was given up at its caller's timeout both as an outage and as that timeout."""
+def _timing_out(kind: type[ClusterUnavailable], deadline: float) -> Iterator[None]:
+    """Report an outage as the caller's timeout too, if that has passed, whichever timer has ended the call."""
     try:
         yield
     except ClusterUnavailable as error:
-        if isinstance(error.__cause__, CallAbandonedError):
+        if time.monotonic() >= deadline:
             raise kind(error) from error.__cause__
         raise
 
