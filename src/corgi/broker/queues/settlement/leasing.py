@@ -211,7 +211,7 @@ class Leasing(Service):
         if dead:
             self.bury_leased(work, {offset: lease.dead_reason for offset, lease in dead.items()})
 
-    def refund(self, work: GroupConsumers, offsets: Sequence[Offset], then: Answer) -> None:
+    def refund(self, work: GroupConsumers, offsets: Sequence[Offset], then: Answer = _ignore) -> None:
         """End leases whose messages never reached their consumer. They count as no attempt."""
         timed = work.timed
         heads = [at for at in offsets if timed.leases[timed.run_of(at)[-1]].holder != timed.leases[at].holder]

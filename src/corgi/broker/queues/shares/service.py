@@ -30,6 +30,7 @@ from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing
 from corgi.broker.queues.shares.acquisition import Acquisition
 from corgi.broker.queues.shares.locks import forward_acceptance, take_over_locks
+from corgi.broker.queues.shares.prefetch import Prefetcher
 from corgi.broker.queues.shares.sessions import (
     ACCEPT,
     GAP,
@@ -106,6 +107,7 @@ class Shares(Service):
         self._leasing = leasing
         self._acquisition = Acquisition(leasing)
         self._sessions: dict[tuple[str, str], ShareSession] = {}
+        self._prefetchers: dict[ShareSession, Prefetcher] = {}
         self._deadlines: list[tuple[float, int, Exchange]] = []  # a heap of fetches that wait for messages
         self._sequence = 0
         self._check_at = 0.0
@@ -117,6 +119,8 @@ class Shares(Service):
         """Apply a request's acknowledgements and fetch for it. Raises CorgiError if the session cannot continue."""
         session = self._session(client, request)
         exchange = Exchange(client, session, request, done)
+        if not self._prefetchers[session].requested(request, self._host.clock.now()):
+            self._end_prefetch(session)
         for key in request.forgotten:
             session.partitions.pop(key, None)
             if (share := session.shares.get(key)) is not None:
@@ -150,6 +154,7 @@ class Shares(Service):
         name = request.group, request.member
         session = self._sessions.get(name)
         if request.epoch == 0 and session is not None:  # the member keeps its locks, and may still acknowledge
+            self._end_prefetch(session)
             self._end_fetch(session)
             session.partitions.clear()
             for share in session.shares.values():
@@ -158,6 +163,7 @@ class Shares(Service):
             if len(self._sessions) >= SESSIONS_MAX:
                 raise CorgiError("too-many-subscriptions", f"a node serves at most {SESSIONS_MAX} share sessions")
             session = self._sessions[name] = ShareSession(request, client)
+            self._prefetchers[session] = Prefetcher(session, self._leasing)
             self.wake()
         elif session is None:
             raise CorgiError("unknown-member", f"{request.member!r} has no share session on this node")
@@ -259,12 +265,21 @@ class Shares(Service):
         work.wake_consumers()
 
     def _close(self, session: ShareSession) -> None:
+        self._end_prefetch(session)
+        self._prefetchers.pop(session, None)
         for share in session.shares.values():
             self._detach(share)
         session.shares.clear()
         if self._sessions.get((session.group, session.member)) is session:
             del self._sessions[session.group, session.member]
         self._end_fetch(session)
+
+    def _end_prefetch(self, session: ShareSession) -> None:
+        prefetcher = self._prefetchers.get(session)
+        if prefetcher is not None and prefetcher.pending is not None:
+            if session.fetching is prefetcher.pending:
+                self._end_fetch(session)
+            prefetcher.give_back()
 
     def _end_fetch(self, session: ShareSession) -> None:
         """Answer the waiting fetch with what it has. If it waits for the disk, it has acknowledgements left to log."""
@@ -290,10 +305,17 @@ class Shares(Service):
         for part in exchange.parts.values():
             if part.acknowledgements:
                 self._acknowledge(exchange.session, part)
-        if exchange.request.fetch and exchange.request.epoch >= 0:
-            self._fetch(exchange)
-        else:
+        prefetcher = self._prefetchers.get(exchange.session)  # None once the session is closed
+        if not exchange.request.fetch or exchange.request.epoch < 0:
             self._write(exchange)
+            if prefetcher and exchange.request.epoch > 0 and (ahead := prefetcher.begin(self._host.clock.now())):
+                ahead.pending = 0
+                self._fetch(ahead)
+        elif prefetcher and prefetcher.collect(exchange):
+            self._respond(exchange)
+        else:
+            self._end_prefetch(exchange.session)
+            self._fetch(exchange)
 
     def _fetch(self, exchange: Exchange) -> None:
         session = exchange.session
@@ -379,7 +401,7 @@ class Shares(Service):
         self._write_finished(exchange)
 
     def _write_part(self, exchange: Exchange, part: SharePart, share: Share) -> None:
-        work, terms = share.at, share.terms(self.settings(share.session.group))
+        work, terms = share.at, share.terms(self.settings(share.session.group), exchange.extra_lock_s)
         if dead := share.leased_among(part.dead):
             exchange.pending += 1
             reasons = {offset: part.dead[offset] for offset in dead}
@@ -474,6 +496,8 @@ class Shares(Service):
             session.fetching = None
         if exchange.request.epoch < 0:
             self._close(session)
+        elif exchange.request.fetch and not exchange.extra_lock_s and session in self._prefetchers:
+            self._prefetchers[session].fetched(exchange)
         if not exchange.client.closed:
             exchange.done([part for part in exchange.parts.values() if part.requested or part.acquired or part.error])
 
@@ -508,6 +532,8 @@ class Shares(Service):
             if session.lost_at is not None and now >= session.lost_at + CLOSED_GRACE_S:
                 self._host.count("share_members_lost")
                 self._close(session)
+            elif self._prefetchers[session].is_overdue(now):
+                self._end_prefetch(session)
 
     def next_deadline(self) -> float | None:
         if not self._sessions:

@@ -104,7 +104,10 @@ OnShared = Callable[[Sequence[SharePart]], None]
 class Exchange:
     """One request in progress. ``pending`` counts the operations that must finish before its next stage."""
 
-    __slots__ = ("client", "deadline", "done", "ended", "parts", "pending", "request", "session", "size", "timed")
+    __slots__ = (
+        "client", "deadline", "done", "ended", "extra_lock_s", "parts", "pending", "request", "session", "size",
+        "timed",
+    )  # fmt: skip
 
     def __init__(self, client: ClientSession, session: ShareSession, request: ShareRequest, done: OnShared) -> None:
         self.client = client
@@ -115,6 +118,7 @@ class Exchange:
         self.size = 0  # bytes of records in the response
         self.deadline = 0.0
         self.timed = False  # whether a timer is set for the deadline
+        self.extra_lock_s = 0.0  # only a fetch on the member's behalf has this (``prefetch``)
         self.pending = 1
         self.ended = False
 
@@ -205,8 +209,9 @@ class Share:
         again = set(self.leased_among(self.unsent))
         return [offset for offset in offsets if offset in self.out or offset in again]
 
-    def terms(self, settings: ShareSettings) -> Terms:
-        return Terms(self.holder, int(settings.lock_s * 1000), settings.attempts, NEVER_ACKNOWLEDGED, self.name)
+    def terms(self, settings: ShareSettings, extra_s: float = 0.0) -> Terms:
+        duration_ms = int((settings.lock_s + extra_s) * 1000)
+        return Terms(self.holder, duration_ms, settings.attempts, NEVER_ACKNOWLEDGED, self.name)
 
     def restart(self) -> None:
         """Deliver the leased messages again, because a client that opens a new session may have dropped them.

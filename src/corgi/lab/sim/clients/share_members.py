@@ -218,6 +218,7 @@ class ShareMember(Client):
         self._has: dict[int, bytes] = {}  # keys, by offset
         self._still_until = 0.0
         self._changes_at = 0.0
+        self._acknowledges_apart = self.world.stream(f"{name} requests").random() < 1 / 3  # as librdkafka does
 
     @property
     def identity(self) -> str:
@@ -305,7 +306,10 @@ class ShareMember(Client):
         answers = [Acknowledgements(offset, offset, (kind,)) for offset, kind in kinds.items()]
         part = RequestedPartition(self.group.topic.topic, self.partition, answers)
         most = self.chance.choice((1, 5, 50))
-        request = ShareRequest(SHARE_GROUP, self.identity, epoch, (part,), (), epoch >= 0, most, 1 << 16, WAIT_S)
+        fetch = epoch >= 0
+        if self._acknowledges_apart:
+            most, fetch = 1, fetch and not (kinds and epoch)
+        request = ShareRequest(SHARE_GROUP, self.identity, epoch, (part,), (), fetch, most, 1 << 16, WAIT_S)
         asked_at = self.world.now
         keys = {offset: self._has.pop(offset) for offset in kinds}
         rejected = [offset for offset, kind in kinds.items() if kind == REJECT]
