@@ -39,6 +39,7 @@ FAILING_OBJECTS_MAX = 8  # that are passed over to fill the holes after them
 SHRINK_RATIO = 4  # a run is rebuilt when cleanup has left less than this fraction of its bytes in the log
 
 _revision_of = attrgetter("open", "start", "end", "remote_end", "cleaned.commands")
+_headers_of = attrgetter("headers")
 
 
 class BatchRecovered(Exception):
@@ -184,7 +185,8 @@ class Indexer:
             hashes = self.index.names_of(records)
             if not self.index.log.settings.queues:
                 self.index.sample(records)
-            if not table.expiring and any(may_hold(batch, name.encode()) for name in CHECKED_AT_DELIVERY):
+            has_headers = not table.expiring and any(map(_headers_of, records))
+            if has_headers and any(may_hold(batch, name.encode()) for name in CHECKED_AT_DELIVERY):
                 table.expiring = any(name in CHECKED_AT_DELIVERY for one in records for name, _ in one.headers)
             if len(records) != entry.records:  # cleanup has removed some
                 offsets = [record.offset - header.base_offset + entry.base_offset for record in records]

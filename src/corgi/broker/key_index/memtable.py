@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from corgi.base.ids import LeaderEpoch, Offset
 from corgi.base.lazy_numpy import is_loaded, np
@@ -55,9 +55,14 @@ class Memtable:
         """Return whether offsets up to ``end`` fit in the same run as the present postings."""
         return not self.offsets or end - self.offsets[0] < SPAN_MAX
 
-    def add(self, offsets: Iterable[int], hashes: Iterable[int]) -> None:
-        self.offsets.fromlist(list(offsets))  # faster than ``extend``
-        self.hashes.fromlist(list(hashes))
+    def add(self, offsets: Collection[int], hashes: Iterable[int]) -> None:
+        if isinstance(offsets, range) and len(offsets) > SHORT_SEARCH and is_loaded():
+            self.offsets.frombytes(np.arange(offsets.start, offsets.stop, dtype=np.int64).tobytes())
+        else:
+            self.offsets.fromlist(list(offsets))  # faster than ``extend``
+        names = list(hashes)
+        is_uniform = len(names) > SHORT_SEARCH and names[0] is names[-1] and names.count(names[0]) == len(names)
+        self.hashes += array("q", names[:1]) * len(names) if is_uniform else array("q", names)
 
     def find(self, key_hash: int, first: int, limit: int) -> list[int]:
         """Return the first ``limit`` offsets of a key at or after ``first``."""
