@@ -16,6 +16,7 @@ FLOWS_MAX = 500  # in one request
 ENTRIES_PER_REQUEST = 2_000
 CHILDREN_PER_REQUEST = 500
 WAIT_MS_MAX = 30_000
+LINGER_MS_MAX = 1_000
 _WRITTEN_BY_WORKERS = frozenset(EntryKind) - {EntryKind.SENT, EntryKind.CANCEL, EntryKind.BEGINNING}
 
 
@@ -77,17 +78,23 @@ class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
-    """Appends to the journals of running jobs in one partition, and returns the entries that each attempt lacks."""
+    """Appends to the journals of running jobs in one partition, and returns the entries that each attempt lacks.
+
+    With ``wait_ms`` it stores nothing, and waits that long until any journal has the entries that its flow ``awaits``.
+    """
 
     TYPE: ClassVar[int] = 372
     topic: TopicId
     partition: int
     flows: tuple[FlowUpdate, ...]
+    wait_ms: int = 0
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the number of flows", len(self.flows), 1, FLOWS_MAX)
-        check_range("the number of entries", sum([len(flow.entries) for flow in self.flows]), 0, ENTRIES_PER_REQUEST)
+        check_range("wait_ms", self.wait_ms, 0, LINGER_MS_MAX)
+        count = sum([len(flow.entries) for flow in self.flows])
+        check_range("the number of entries", count, 0, 0 if self.wait_ms else ENTRIES_PER_REQUEST)
         for flow in self.flows:
             _check_token(flow.token)
             check_range("an offset", flow.offset, 0, I64)
@@ -118,6 +125,7 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
         stores: If False, this only reports which of the jobs are known.
         handles: The parent goes past the failures of these jobs, or undoes them, so they are cancelled and must not
             run again. It needs no ``mark``.
+        parents: The parent of each job, if they are several flows of the topic of ``parent``. It needs level 11.
     """
 
     TYPE: ClassVar[int] = 373
@@ -128,9 +136,12 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
     mark: int = 0
     stores: bool = True
     handles: bool = False
+    parents: tuple[Parent, ...] = ()
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
+        if any(one.topic != self.parent.topic for one in self.parents):
+            raise CorgiError("invalid-argument", "the parents of one request must be in one topic")
 
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)

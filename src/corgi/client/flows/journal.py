@@ -35,8 +35,6 @@ class Journal:
         new_paths: The PATCH entries that have chosen the new path.
         run: As in ``FlowState``, like ``forgiven`` and ``format``.
         has_threads: Whether a suspension has overlooked a thread of the function.
-        vain_lingerings: How often in a row the flow has lingered, and had to be suspended after all (``idleness``).
-        lingers_from: The ``count`` from which it may linger again.
     """
 
     def __init__(self, token: bytes) -> None:
@@ -47,7 +45,7 @@ class Journal:
 
     def restart(self, born_ms: int, life: int) -> None:
         self.born_ms, self.life, self.own_token = born_ms, life, flows.token_of_life(self.token, life)
-        self.saga = self.vain_lingerings = self.lingers_from = 0
+        self.saga = 0
         self.actions: list[Entry] = []
         self.new_paths: list[Entry] = []
         self.count = self.arrivals = self.steps = self.size = 0
@@ -83,7 +81,7 @@ class Journal:
             self._generations[name] = 0
         if kind != EntryKind.STEP:
             self._note(position, entry)
-        if self._entries.setdefault((kind, name, entry.generation), entry) is entry:
+        if counts := self._entries.setdefault((kind, name, entry.generation), entry) is entry:
             self.steps += max(entry.number - 1, 0) if kind == EntryKind.CALL and not entry.generation else 0
             if kind in _ORDERED:
                 self.own.append((position, entry))
@@ -91,7 +89,7 @@ class Journal:
                 self.new_paths.append(entry)
         elif entry.state == "succeeded":
             self._successes.setdefault(name, entry)
-        if kind == EntryKind.SENT or self._entries[kind, name, entry.generation] is entry:
+        if counts or kind == EntryKind.SENT:
             self._positions[id(entry)] = position
 
     def _note(self, position: int, entry: Entry) -> None:

@@ -17,6 +17,7 @@ from corgi.wire.outcome_messages import JobQuery
 
 BY_PARENT = "its parent"
 _STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL, EntryKind.UNDOING, EntryKind.BEGINNING)
+_WITHOUT_WAITS = frozenset((EntryKind.STEP, EntryKind.CALL, EntryKind.SUBMITTED))
 _UNCANCELLED = (EntryKind.SAGA, EntryKind.BEGINNING)  # a job that is about to be cancelled must not store these
 
 
@@ -37,25 +38,29 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
     if (refusal := _refusal(head, flow)) is not None:
         return refusal
     round_.read.append(flow.token)
-    if not (flow.entries or flow.awaits):
-        return head
-    if flow.entries and flow.entries[0].kind == EntryKind.BEGINNING:
+    return _with_entries(round_, flow, head, newest_format) if flow.entries or flow.awaits else head
+
+
+def _with_entries(round_: Round, flow: FlowUpdate, head: Head, newest_format: int) -> Head | CorgiError:
+    kinds = {entry.kind for entry in flow.entries}
+    if EntryKind.BEGINNING in kinds:
         if flow.entries[0].number != head.count or head.saga_state:
             return CorgiError("checkpoint-moved", "the journal has entries that this attempt has not read")
         head = _in_next_life(round_, head, flow.entries)
     if (refusal := _over_limit(head, flow.entries)) is not None:
         return refusal
     knows_all = head.count == (flow.known if flow.born_ms == head.born_ms else 0)
-    has_children = head.has_children or any(entry.kind == EntryKind.CALL for entry in flow.entries)
-    has_decisions = any(entry.kind in flows.DECISIONS for entry in flow.entries)
-    if has_decisions and not newest_format:
-        return levels.not_active("the decisions of a flow", levels.FLOW_DECISIONS)
-    head = replace(head, has_children=has_children, format=newest_format if has_decisions else head.format)
-    if newest_format:
-        head = _with_sagas(values.with_waits(head, flow.entries, round_.now_ms), flow.entries)
-        if flow.attempt - 1 > head.forgiven and any(entry.kind in _STEPS for entry in flow.entries):
-            head = replace(head, forgiven=flow.attempt - 1)
-    _note_patches(round_, flow)
+    if EntryKind.CALL in kinds:
+        head = replace(head, has_children=True)
+    if not kinds.isdisjoint(flows.DECISIONS):
+        if not newest_format:
+            return levels.not_active("the decisions of a flow", levels.FLOW_DECISIONS)
+        head = _with_sagas(replace(head, format=newest_format), flow.entries)
+        _note_patches(round_, flow)
+    if newest_format and not kinds <= _WITHOUT_WAITS:
+        head = values.with_waits(head, flow.entries, round_.now_ms)
+    if newest_format and flow.attempt - 1 > head.forgiven and not kinds.isdisjoint(_STEPS):
+        head = replace(head, forgiven=flow.attempt - 1)
     head = round_.append(flow.token, head, flow.entries)
     if flow.awaits and knows_all:  # an attempt that has lost its lease must not put the wake-up off
         wake_at = head.count + flow.awaits
@@ -63,13 +68,14 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
     return head
 
 
-def patches_in(flow: FlowUpdate) -> dict[bytes, str]:
-    """Return the names of an update's patches, by the tokens of their heads."""
-    return {flows.derived_token("patch", one.name): one.name for one in flow.entries if one.kind == EntryKind.PATCH}
+def patches_in(updates: Sequence[FlowUpdate]) -> dict[bytes, str]:
+    """Return the names of the updates' patches, by the tokens of their heads."""
+    names = [one.name for flow in updates for one in flow.entries if one.kind == EntryKind.PATCH]
+    return {flows.derived_token("patch", name): name for name in names}
 
 
 def _note_patches(round_: Round, flow: FlowUpdate) -> None:
-    for token, name in patches_in(flow).items():
+    for token, name in patches_in([flow]).items():
         if round_.heads[token] is None:
             round_.put(token, Head(round_.now_ms, flow.offset, patch=name))
 
@@ -161,7 +167,6 @@ def send(round_: Round, job: JobQuery, entry: Entry, jobs_end: int) -> bool | Co
 def apply_notice(round_: Round, notice: Notice, jobs_end: int) -> None:
     """Add a child's outcome to its parent's journal, or cancel a child."""
     head, outcome = round_.heads[notice.token], notice.outcome
-    round_.store(notice.key, None)
     if outcome is None:
         _cancel_child(round_, notice.token, jobs_end)
     elif head is not None and head.count < 2 * flows.ENTRIES_MAX:

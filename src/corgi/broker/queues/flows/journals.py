@@ -6,13 +6,13 @@ Invariants:
 - Memory changes only after the command has been applied. If its outcome is unknown, this object ends. Its successor
   begins once that command can no longer take effect.
 - A round without records passes a barrier instead, so what a change has read was current.
+- The offset of a new child may at first be only in memory, or in its bucket. A new leader finds it again.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from corgi.base.limits import MIB
 from corgi.base.records import RecordFields
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.flows import records
+from corgi.broker.queues.flows.readers import Readers
 from corgi.broker.queues.flows.records import BUCKETS, CURSORS_KEY, Cursors, Head, decoded, encode
 from corgi.broker.queues.flows.watch_list import WatchList
 from corgi.broker.queues.partition import Partition
@@ -37,6 +38,7 @@ from corgi.broker.service.waits import barrier, end_of_iteration, failure_of, su
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.commands import guard_producer_at
 from corgi.core.state.index import PartitionLog
+from corgi.core.state.settled import Settled
 
 T = TypeVar("T")
 ROUND_WEIGHT = 2_000  # records of a round, which a single change may exceed
@@ -53,8 +55,11 @@ class Round:
     Attributes:
         heads: The heads that the changes have asked for, as they will be stored. None is no head.
         jobs: Batches for the partition of the jobs. ``job_offsets`` has their offsets once they are stored.
+        children: By the number of such a batch, the tokens of its jobs, whose heads learn their offsets in memory.
+        appended: By token and position, the new entries.
         timers: Batches for `__delay`.
         steps_end: The end of the log of the steps before this round.
+        rewatched: For the heads that change their buckets, what those had of them.
         read: The tokens whose journals an attempt reads after this round.
     """
 
@@ -65,10 +70,13 @@ class Round:
         self.cursors = cursors
         self.now_ms = now_ms
         self.changed: dict[bytes, None] = {}
+        self.rewatched: dict[bytes, records.Watched | None] = {}
         self.read: list[bytes] = []
         self.records: list[RecordFields] = []
         self.jobs: list[Buffer] = []
         self.job_offsets: list[int] = []
+        self.children: dict[int, list[bytes]] = {}
+        self.appended: dict[bytes, dict[int, Entry]] = {}
 
     def put(self, token: bytes, head: Head | None) -> None:
         self.heads[token] = head
@@ -79,10 +87,13 @@ class Round:
 
     def append(self, token: bytes, head: Head, entries: Sequence[Entry]) -> Head:
         """Add entries to a journal, and return its head. A wake-up is due if the job has waited for them."""
+        appended, size = self.appended.setdefault(token, {}), head.size
         for number, entry in enumerate(entries, head.count):
-            fields, headers = records.stored_form(replace(entry, time_ms=self.now_ms))
+            appended[number] = stored = replace(entry, time_ms=self.now_ms)
+            fields, headers = records.stored_form(stored)
             self.records.append((records.entry_key(token, number), encode(fields), headers, self.now_ms))
-        head = replace(head, count=head.count + len(entries), size=head.size + sum([one.size for one in entries]))
+            size += entry.size
+        head = replace(head, count=head.count + len(entries), size=size)
         if 0 < head.wake_at <= head.count:
             head = replace(head.with_wake_up(), wake_at=0)
         self.put(token, head)
@@ -102,7 +113,7 @@ class Journals:
     Attributes:
         watched: The jobs that the leader has to act on.
         own: For the batches of this object that follow an unapplied notice, the end offset by the first one.
-        readers: By token, the requests that wait for the next entry, and whether the attempt of each is idle.
+        unwritten: The children whose offsets are not stored yet. The oldest comes first.
         written: Called after each round that has stored something.
     """
 
@@ -114,7 +125,8 @@ class Journals:
         self.watched = WatchList()
         self.cursors = Cursors()
         self.own: dict[int, int] = {}
-        self.readers: dict[bytes, dict[Future[None], bool]] = {}
+        self.readers = Readers()
+        self.unwritten: dict[bytes, None] = {}
         self.written: Callable[[], object] = lambda: None
         self._host = host
         self._newest = newest
@@ -139,35 +151,21 @@ class Journals:
             change.outcome.fail(error)
         for change in self._applying:
             change.outcome.fail(CorgiError("timeout", "the write was interrupted, and may have taken effect"))
-        self._wake_readers(list(self.readers))
+        self.readers.wake(self.readers.by_token, {})
         self._arrived.finish()
-
-    @contextmanager
-    def awaiting(self, token: bytes, *, is_idle: bool) -> Iterator[Future[None]]:
-        """Yield a future that is done once this token's head has changed, or this object has ended."""
-        changed: Future[None] = Future()
-        self.readers.setdefault(token, {})[changed] = is_idle
-        try:
-            yield changed
-        finally:
-            del self.readers[token][changed]
-            if not self.readers[token]:
-                del self.readers[token]
-
-    def _wake_readers(self, tokens: Iterable[bytes]) -> None:
-        for changed in [one for token in tokens for one in self.readers.get(token, ())]:
-            changed.finish()
 
     def reader(self, log: PartitionLog) -> JobReader:
         """Return a reader for a log in the same Paxos group."""
         return JobReader(self._host, self._read, self.part.group, log)
 
+    def settled(self) -> Settled:
+        part = self.part
+        return self._host.groups[part.group].machine.settled_set(part.log.settings.results_group, part.log)
+
     def is_postponed(self, offset: int) -> bool:
         """Return whether a job has a postponement that has not ended, even if an attempt runs it."""
-        part = self.part
-        settled = self._host.groups[part.group].machine.settled_set(part.log.settings.results_group, part.log)
-        tried = settled.tries.get(offset)
-        return tried is not None and tried.postponed and tried.not_before_ms > self._host.elapsed_ms(part.group)
+        tried = self.settled().tries.get(offset)
+        return tried is not None and tried.postponed and tried.not_before_ms > self._host.elapsed_ms(self.part.group)
 
     def change(self, tokens: Collection[bytes], edit: Callable[[Round], T], weight: int = 0) -> Future[T]:
         """Call ``edit`` in a round that has these tokens' heads. The future has its value once the round is stored.
@@ -210,7 +208,9 @@ class Journals:
         found: dict[bytes, Head | None] = {token: self._heads.get(token) for token in tokens}
         if missing := [token for token in found if token not in self._heads]:
             for token, value in (await self._values(missing, are_rare=True)).items():
-                found[token] = decoded(records.HEAD, value)
+                head = decoded(records.HEAD, value)
+                is_unlocated = head is not None and head.offset < 0
+                found[token] = replace(head, offset=self.watched.offset_of(token)) if head and is_unlocated else head
         return found
 
     async def entries(self, token: bytes, first: int, end: int, bytes_max: int = READ_BYTES) -> list[Entry]:
@@ -253,7 +253,7 @@ class Journals:
         else:
             error = await failure_of(barrier(self._host, self.part.group, timeout_s=SUBMIT_S, fence=self.part.ballot))
         if error is None:
-            self._remember(round_, before)
+            self._remember(round_)
         for change, result in zip(changes, results, strict=True):
             if error is None:
                 change.outcome.resolve(result)
@@ -266,11 +266,12 @@ class Journals:
         for token in round_.changed:
             old, head = before[token], round_.heads[token]
             if head is not None:
-                wake = 0 if self.watched.is_done(token, head.wake) else head.wake
+                wake = head.wake and (0 if self.watched.is_done(token, head.wake) else head.wake)
                 head = round_.heads[token] = replace(head, version=head.version + 1, wake=wake)
-            round_.store(token, None if head is None else encode(head))
-            was, watched = _watched(old), _watched(head)
-            if was != watched and (either := watched or was) is not None:
+            round_.records.append((token, None if head is None else encode(head), (), round_.now_ms))
+            was, watched = old and old.watched, head and head.watched
+            if (either := watched or was) is not None and (was != watched or token in self.unwritten):
+                round_.rewatched[token] = was
                 if either.bucket not in buckets:
                     buckets[either.bucket] = dict(self.watched.buckets.get(either.bucket, {}))
                 buckets[either.bucket].pop(token, None)
@@ -302,20 +303,23 @@ class Journals:
             self.own[first] = first + len(round_.records)
         return None
 
-    def _remember(self, round_: Round, before: dict[bytes, Head | None]) -> None:
+    def _remember(self, round_: Round) -> None:
         self.cursors, read = round_.cursors, set(round_.read)
+        for token in round_.changed if self.unwritten else ():
+            self.unwritten.pop(token, None)
+        for batch, tokens in round_.children.items():
+            for offset, token in enumerate(tokens, round_.job_offsets[batch]):
+                if (head := round_.heads[token]) is not None and head.offset < 0:
+                    round_.heads[token], self.unwritten[token] = replace(head, offset=offset), None
         for token, head in round_.heads.items():
             self._heads.pop(token, None)
             if head is not None or token in read:
                 self._heads[token] = head
-            if token in round_.changed and (was := _watched(before[token])) != (watched := _watched(head)):
+        for token, was in round_.rewatched.items():
+            if was != (watched := (head := round_.heads[token]) and head.watched):
                 self.watched.replace(token, was, watched)
         if len(self._heads) > 2 * CACHED_HEADS:
             self._heads = dict(list(self._heads.items())[-CACHED_HEADS:])
-        if self.readers:
-            self._wake_readers(round_.changed)
+        if self.readers.by_token:
+            self.readers.wake(round_.changed, round_.appended)
         self.written()
-
-
-def _watched(head: Head | None) -> records.Watched | None:
-    return None if head is None else head.watched

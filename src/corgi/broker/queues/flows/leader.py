@@ -6,8 +6,9 @@ leader continues without the workers. A wake-up decides nothing: the worker read
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from itertools import islice
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import batched, islice
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
@@ -17,9 +18,9 @@ from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.endings import Endings, Hold, Order
 from corgi.broker.queues.flows.edits import BY_PARENT
-from corgi.broker.queues.flows.journals import Journals
+from corgi.broker.queues.flows.journals import ROUND_WEIGHT, Journals, Round
 from corgi.broker.queues.flows.name_holders import NameHolders
-from corgi.broker.queues.flows.notices import Finisher, Inbox, Reports
+from corgi.broker.queues.flows.notices import Finisher, Inbox, Leading, Reports
 from corgi.broker.queues.flows.steps_topics import StepsTopics
 from corgi.broker.queues.flows.sweeper import Sweeper
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -36,6 +37,7 @@ from corgi.core.state.settled import Settled
 RETRY_S = 0.25
 IN_FLIGHT_S = 0.05  # before a job that is to be woken is checked again; its worker may return it without a write
 UNREAD_S = 1.0  # between checks of the woken jobs that have not run yet, EXPEDITED_MAX at a time
+UNWRITTEN_S = 1.0  # after which a child's offset is stored, so that a new leader has few to search for
 _UNTRIED = Try(0, 0)
 
 
@@ -56,9 +58,9 @@ class Tools(NamedTuple):
 class FlowLeader:
     """Call ``changed`` whenever the partition's Paxos group has applied something."""
 
-    def __init__(self, tools: Tools, journals: Journals) -> None:
+    def __init__(self, tools: Tools, journals: Journals, leading: Leading) -> None:
         self.journals = journals
-        self.finisher = Finisher(tools.host, tools.sleeps, tools.topics, tools.reports, journals)
+        self.finisher = Finisher(tools.host, tools.sleeps, tools.topics, tools.reports, journals, leading)
         self._tools = tools
         self._part = journals.part
         self._inbox = Inbox(journals)
@@ -78,6 +80,7 @@ class FlowLeader:
         driver, watched = self._tools.host.driver, self.journals.watched
         driver.spawn(self._repeat(lambda: self._inbox.has_work, self._inbox.apply))
         driver.spawn(self._repeat(lambda: bool(watched.unlocated), self.finisher.locate))
+        driver.spawn(self._repeat(lambda: bool(self.journals.unwritten), self._write_offsets))
         driver.spawn(self._repeat(lambda: bool(watched.waking), self._wake_jobs))
         driver.spawn(self._repeat(lambda: bool(watched.unread), self._check_unread))
         driver.spawn(self._repeat(lambda: bool(watched.cancelling), self._cancel_jobs))
@@ -136,6 +139,19 @@ class FlowLeader:
             await tools.sleeps.sleep(await sweeper.sweep())
 
         await self._repeat(lambda: True, sweep)
+
+    async def _write_offsets(self) -> None:
+        """Store the offsets of the children that have not ended soon."""
+        unwritten = self.journals.unwritten
+
+        def edit(tokens: Sequence[bytes], round_: Round) -> None:
+            for token in tokens:
+                round_.put(token, round_.heads[token])
+
+        earlier = list(unwritten)
+        await self._tools.sleeps.sleep(UNWRITTEN_S)
+        for tokens in batched((token for token in earlier if token in unwritten), ROUND_WEIGHT, strict=False):
+            await self.journals.change(tokens, partial(edit, tokens))
 
     async def _wake_jobs(self) -> None:
         """End the postponements that are due. A job in flight may be about to postpone itself, so it stays due."""

@@ -17,7 +17,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.dead_letters import encode_letters
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.flows import Entry, EntryKind
-from corgi.base.ids import Offset
+from corgi.base.ids import Offset, TopicId
 from corgi.base.job_results import token_of
 from corgi.broker.queues.flows import edits, records
 from corgi.broker.queues.flows.journals import RECORD_BYTES, ROUND_WEIGHT, Journals, Round
@@ -34,6 +34,7 @@ from corgi.wire.outcome_messages import JOBS_MAX, JobQuery, JobReport
 
 Reports = Callable[[Partition, Sequence[JobQuery]], Awaitable[Sequence[JobReport]]]
 Destination = tuple[str, int]  # the topic of the jobs, and a partition
+Leading = Callable[[TopicId, int], Journals | None]  # the journals of a partition, if this node writes them
 RETRY_S = 0.25
 FINISHING_MAX = 5_000  # jobs, including those that wait to try again
 NOTICES_PER_COMMAND = 500
@@ -62,11 +63,12 @@ class Inbox:
                 if is_notice and (notice := decoded(records.NOTICE, value)) and records.is_head_key(notice.token):
                     outcome = notice.outcome and records.with_headers(notice.outcome, headers)
                     notices.append(Notice(notice.token, outcome))
-                    weight += 2 + (outcome.size if outcome else 0) // RECORD_BYTES
+                    weight += _weight_of(notices[-1])
             offset, weight = self._next_foreign(end), weight + 1
 
         def edit(round_: Round) -> None:
             for notice in notices:
+                round_.store(notice.key, None)
                 edits.apply_notice(round_, notice, journals.part.log.end)
             applied = max(self._next_foreign(offset), round_.cursors.applied)
             round_.cursors = replace(round_.cursors, applied=applied)
@@ -84,8 +86,15 @@ class Finisher:
     """Sends the notices of the watched jobs that have ended, and then marks them as finished."""
 
     def __init__(
-        self, host: ServiceHost, sleeps: Sleeps, topics: StepsTopics, reports: Reports, journals: Journals
+        self,
+        host: ServiceHost,
+        sleeps: Sleeps,
+        topics: StepsTopics,
+        reports: Reports,
+        journals: Journals,
+        leading: Leading,
     ) -> None:
+        self._leading = leading
         self._host = host
         self._sleeps = sleeps
         self._topics = topics
@@ -135,8 +144,7 @@ class Finisher:
 
     def _ended(self) -> dict[bytes, int]:
         part = self._part
-        settled = self._host.groups[part.group].machine.settled_set(part.log.settings.results_group, part.log)
-        ended = self._journals.watched.ended(settled, part.log.start, part.log.end)
+        ended = self._journals.watched.ended(self._journals.settled(), part.log.start, part.log.end)
         return dict(islice((job for job in ended if job[0] not in self._finishing), JOBS_MAX))
 
     async def _finish_portion(self, jobs: dict[bytes, int], then: Callable[[], object]) -> None:
@@ -219,8 +227,18 @@ class Finisher:
             outgoing.setdefault(destination, []).append((token, Notice(child)))
 
     async def _send(self, destination: Destination, notices: list[Notice]) -> None:
-        """Store notices, unless their jobs' topic is gone. Raises CorgiError."""
+        """Store notices, unless their jobs' topic is gone, or apply them if this node leads it. Raises CorgiError."""
         name, partition = destination
+        source = self._host.meta.topics.get(name)
+        journals = None if source is None else self._leading(source.topic, partition)
+        if journals is not None and (weight := sum(map(_weight_of, notices))) <= ROUND_WEIGHT:
+
+            def edit(round_: Round) -> None:
+                for notice in notices:
+                    edits.apply_notice(round_, notice, journals.part.log.end)
+
+            await journals.change({notice.token for notice in notices}, edit, weight)
+            return
         topic = await self._topics.for_notices(name)
         if topic is None or partition >= topic.partitions:
             return
@@ -234,3 +252,7 @@ class Finisher:
                 )
                 if error := outcome.error or outcome.appends[0].error:
                     raise error_from_number(error, outcome.detail)
+
+
+def _weight_of(notice: Notice) -> int:
+    return 2 + (notice.outcome.size if notice.outcome else 0) // RECORD_BYTES

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corgi.base import flows, levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.flows import EntryKind, Parent
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.job_results import source_of, token_of
 from corgi.base.part_names import is_steps_name, source_of_steps
@@ -21,10 +21,11 @@ from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs, manages
 from corgi.broker.queues.flows import edits, sleeps, values
-from corgi.broker.queues.flows.journals import READ_BYTES, RECORD_BYTES, Journals, Round
+from corgi.broker.queues.flows.journals import RECORD_BYTES, Journals, Round
 from corgi.broker.queues.flows.leader import RETRY_S, FlowLeader, Tools
-from corgi.broker.queues.flows.outlines import Outlines, is_large
+from corgi.broker.queues.flows.outlines import Outlines
 from corgi.broker.queues.flows.records import Head
+from corgi.broker.queues.flows.replies import Reply, state_of
 from corgi.broker.queues.flows.sagas import SagaGate, cancel_open_sagas
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.steering.cancellation import job_over
@@ -33,7 +34,7 @@ from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
-from corgi.broker.service.waits import failure_of
+from corgi.broker.service.waits import Deadline, failure_of
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.topics import Topic
@@ -87,31 +88,30 @@ class Flows(Service):
     async def update(self, client: ClientSession, message: f.UpdateFlows) -> f.UpdateFlowsReply:
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = (await self._leader_of(part)).journals
-            machine, log = self._host.groups[part.group].machine, part.log
             newest_format = self._format(part)
+            reply = Reply(journals, self._outlines, newest_format)
+            if message.wait_ms:
+                deadline = Deadline(self._host, message.wait_ms / 1000)
+                states = await reply.after_news(message.flows, self._tools.sleeps, deadline)
+                return f.UpdateFlowsReply(OK, "", states, self._host.wall_ms())
             self._sagas.check(part, message.flows)
 
-            def update(round_: Round, flow: f.FlowUpdate) -> Head | CorgiError:
-                if flow.offset >= log.end or machine.ending_of(log, flow.offset) is not None:
-                    return job_over(flow.offset)
-                return edits.update(round_, flow, newest_format, is_postponed=journals.is_postponed(flow.offset))
-
             def edit(round_: Round) -> tuple[int, list[Head | CorgiError]]:
-                return round_.now_ms, [update(round_, flow) for flow in message.flows]
+                settled, first, end = journals.settled(), part.log.start, part.log.end
+                tries, heads = settled.tries or (), list[Head | CorgiError]()
+                for flow in message.flows:
+                    if first <= flow.offset < end and not settled.has(flow.offset):
+                        is_postponed = flow.offset in tries and journals.is_postponed(flow.offset)
+                        heads.append(edits.update(round_, flow, newest_format, is_postponed=is_postponed))
+                    else:
+                        heads.append(job_over(flow.offset))
+                return round_.now_ms, heads
 
             weight = sum([1 + one.size // RECORD_BYTES for flow in message.flows for one in flow.entries])
-            tokens = [token for flow in message.flows for token in (flow.token, *edits.patches_in(flow))]
+            tokens = [*[flow.token for flow in message.flows], *edits.patches_in(message.flows)]
             now_ms, heads = await journals.change(tokens, edit, weight)
-            states: list[f.FlowState] = []
-            room = READ_BYTES
-            for flow, head in zip(message.flows, heads, strict=True):
-                states.append(replace(await _state_of(journals, flow, head, now_ms, room), format=newest_format))
-                room -= sum([one.size + len(one.text) for one in states[-1].entries])
-                if isinstance(head, Head) and is_large(head):
-                    own = [replace(entry, time_ms=now_ms) for entry in flow.entries]
-                    self._outlines.add(journals, flow.token, head, head.count - len(own), own)
-                    self._outlines.add(journals, flow.token, head, states[-1].first, states[-1].entries)
-        return f.UpdateFlowsReply(OK, "", tuple(states), self._host.wall_ms())
+            states = await reply.after_round(message.flows, heads, now_ms)
+        return f.UpdateFlowsReply(OK, "", states, self._host.wall_ms())
 
     @handles(f.SubmitChildren, permission=_may_submit, messaging=True)
     async def submit_children(
@@ -125,20 +125,23 @@ class Flows(Service):
         4. The attempt's request is refused, and it reads the journal again.
         """
         jobs = self._children_in(message, payload)
+        parents: dict[bytes, Parent] = dict(zip(jobs, message.parents or [message.parent] * len(jobs), strict=True))
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = (await self._leader_of(part)).journals
 
             def edit(round_: Round) -> tuple[Round, int, dict[bytes, int | None]] | None:
                 if message.handles and self._format(part):
                     for token in jobs:
-                        edits.handle_child(round_, token, message.parent, part.log.end)
+                        edits.handle_child(round_, token, parents[token], part.log.end)
                 elif round_.cursors.swept > message.mark:
                     return None
                 heads = {token: round_.heads[token] for token in jobs}
                 if new := [token for token, head in heads.items() if head is None and message.stores]:
+                    if self._format(part):  # Until level 11: a node of the last release must find them in the heads.
+                        round_.children[len(round_.jobs)] = new
                     round_.jobs.append(encode_batch([jobs[token] for token in new]))
                 for token in new:
-                    edits.link_child(round_, token, message.parent, part.log.end)
+                    edits.link_child(round_, token, parents[token], part.log.end)
                 # A head without a parent is that of a cancellation. The parent takes the child as deleted.
                 known = {token: head.offset if head and head.parent else None for token, head in heads.items()}
                 return round_, len(round_.jobs) - 1, {token: at for token, at in known.items() if token not in new}
@@ -168,6 +171,8 @@ class Flows(Service):
         }
         if b"" in jobs or len(jobs) != len(records):
             raise CorgiError("invalid-argument", "each child needs a token of its own")
+        if message.parents and len(message.parents) != len(jobs):
+            raise CorgiError("invalid-argument", f"there are {len(message.parents)} parents for {len(jobs)} children")
         return jobs
 
     @handles(f.SendValue, permission=manages, messaging=True)
@@ -213,20 +218,21 @@ class Flows(Service):
             head = (await journals.heads([message.token]))[message.token]
             if head is None:
                 return f.ReadFlowReply(OK, is_busy=is_busy)
-            state = _state(head, message.first, await self._outlines.read(journals, message.token, head, message.first))
+            entries = await self._outlines.read(journals, message.token, head, message.first)
+            state = state_of(head, message.first, entries)
             tries = self._tools.led.settled(part, part.log.settings.results_group).tries
             now_ms = self._host.elapsed_ms(part.group)
             is_postponed = head.offset in tries and tries[head.offset].state_at(now_ms) == "waiting"
-            is_staying = leader is not None and any(leader.journals.readers.get(message.token, {}).values())
+            is_staying = leader is not None and leader.journals.readers.is_idle(message.token)
             return f.ReadFlowReply(OK, "", state, is_postponed or is_staying, is_busy)
 
     async def _await_entry(self, part: Partition, message: f.ReadFlow) -> None:
         leader = self._leaders.get(part.group, {}).get((message.topic, message.partition))
         if leader is not None:
-            with leader.journals.awaiting(message.token, is_idle=message.is_idle) as changed:
+            with leader.journals.readers.awaiting([message.token], is_idle=message.is_idle) as reader:
                 head = (await leader.journals.heads([message.token]))[message.token]
                 if head is None or head.count <= message.first:
-                    await self._tools.sleeps.at_most(changed, message.wait_ms / 1000)
+                    await self._tools.sleeps.at_most(reader.changed, message.wait_ms / 1000)
 
     # For other services
 
@@ -353,6 +359,10 @@ class Flows(Service):
             raise CorgiError("unsettled", "the leader is still reading the steps of this partition")
         return leader
 
+    def _led_here(self, topic: TopicId, partition: int) -> Journals | None:
+        leaders = [leaders[topic, partition] for leaders in self._leaders.values() if (topic, partition) in leaders]
+        return next((leader.journals for leader in leaders if leader.journals.refusal() is None), None)
+
     def _start(self, key: Key, delay_s: float = 0.0) -> None:
         if key not in self._running:
             self._starting.setdefault(key, self._host.clock.now() + delay_s)
@@ -393,7 +403,9 @@ class Flows(Service):
             journals = Journals(self._host, self._tools.newest, self._read, part, log)
             with self._host.driver.only_while(journals.refusal):
                 await journals.load()
-                leader = self._leaders.setdefault(part.group, {})[key] = FlowLeader(self._tools, journals)
+                leader = self._leaders.setdefault(part.group, {})[key] = FlowLeader(
+                    self._tools, journals, self._led_here
+                )
                 try:
                     self._loaded.pop(key, Future()).finish()
                     await leader.run()
@@ -404,27 +416,3 @@ class Flows(Service):
                         del self._leaders[part.group]
                     error = CorgiError("unsettled", "the steps of this partition are being read again")
                     self._host.later(partial(leader.end, error))
-
-
-async def _state_of(
-    journals: Journals, flow: f.FlowUpdate, head: Head | CorgiError, now_ms: int, room: int
-) -> f.FlowState:
-    """Return the entries that an attempt lacks, while the reply has ``room``. A lost one fails only this flow."""
-    if isinstance(head, CorgiError):
-        return f.FlowState(head.kind.number, head.message)
-    own_from = head.count - len(flow.entries)
-    first = flow.known if flow.born_ms == head.born_ms and flow.known <= own_from else 0
-    try:
-        entries = await journals.entries(flow.token, first, own_from, room) if first < own_from and room > 0 else []
-    except CorgiError as error:
-        if error.code != "record-lost":
-            raise
-        return f.FlowState(error.kind.number, error.message)
-    if first + len(entries) == own_from:
-        entries += [replace(one, value=None, supplement=b"", time_ms=now_ms) for one in flow.entries]
-    return _state(head, first, entries)
-
-
-def _state(head: Head, first: int, entries: list[Entry]) -> f.FlowState:
-    state = f.FlowState(OK, "", first, tuple(entries), head.count, head.born_ms, head.run, head.forgiven)
-    return replace(state, is_handled=head.is_handled, life=head.life, saga=head.saga, saga_state=head.saga_state)

@@ -17,8 +17,6 @@ CLOSED = 0
 
 def with_waits(head: Head, entries: Sequence[Entry], now_ms: int) -> Head:
     """Return a head that accepts the values for which the function can still wait after these entries."""
-    if all(entry.kind == EntryKind.STEP for entry in entries):
-        return head
     deadlines, sent, mailboxes = dict(head.deadlines or {}), head.sent, head.mailboxes
     for entry in entries:
         kind, name = entry.kind, flows.digest_of_name(entry.name)

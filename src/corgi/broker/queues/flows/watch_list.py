@@ -59,6 +59,9 @@ class WatchList:
         """Return the jobs at an offset, each after its token."""
         return [(token, self._by_token[token]) for token in self._tokens.get(offset, ())]
 
+    def offset_of(self, token: bytes) -> int:
+        return self._by_token[token].offset if token in self._by_token else -1
+
     def forget(self, token: bytes) -> None:
         """Stop watching a job whose head is missing."""
         self.replace(token, self._by_token.get(token), None)

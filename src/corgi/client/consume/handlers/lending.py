@@ -64,11 +64,9 @@ class LendingRunner(ResultRunner):
         self.notify()
         return reclaimed
 
-    def may_linger(self, attempt: Attempt, linger_s: float) -> bool:
-        """Return whether an attempt may wait for this long in its slot, without delaying a stop or timing out."""
-        return not (self._is_ending() or self.is_interrupted(attempt) or attempt.is_lent) and (
-            not attempt.timeout_s or attempt.timeout_s > 2 * linger_s
-        )
+    def may_linger(self, attempt: Attempt) -> bool:
+        """Return whether an attempt may lend out its slot for a moment, and leave room for those that must stay."""
+        return not (self._is_ending() or self.is_interrupted(attempt)) and len(self._lent) < LENT_MAX // 2
 
     def restart_timeout(self, attempt: Attempt) -> None:
         if attempt.timeout is not None and attempt.timeout_s and not attempt.timeout.expired():

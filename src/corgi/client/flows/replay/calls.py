@@ -112,23 +112,33 @@ class _Calling:
     async def _await_children(self) -> None:
         flow, journal = self._flow, self._journal
         self._children.reorder(journal.get(EntryKind.CALL, self._name))
+        tokens: list[bytes] = []
+
+        def missing() -> int:
+            tokens[:] = [token for token in tokens if journal.outcome(token) is None]
+            return len(tokens)
+
+        submitted = None
         if self._own(EntryKind.SUBMITTED) is not None:
             flow.spawn_active(self._submit())  # this only checks that they still exist
         else:
             await flow.start_work(self._operation)
             if self._operation.generation:
                 await self._await_retried_children()
-            await self._submit()
-        tokens = [token for _, _, token in self._unfinished()]
-
-        def missing() -> int:
-            tokens[:] = [token for token in tokens if journal.outcome(token) is None]
-            return len(tokens)
-
+            submitted = await self._submit()
+        tokens += [token for _, _, token in self._everyone()]
+        if submitted is not None:
+            try:
+                await flow.linger(self._operation, self._call.topic, missing)
+            except asyncio.CancelledError:  # the status still needs the children's IDs
+                flow.updates.update(flow.job, journal, [submitted], life=journal.life).cancel()
+                raise
+            if missing():  # otherwise the outcomes have the offsets
+                await flow.update(submitted)
         await flow.wait(self._operation, Wait(missing, inf, has_children=True))
 
-    async def _submit(self) -> None:
-        """Store the call and its children, unless that is done."""
+    async def _submit(self) -> Entry | None:
+        """Store the call and its children, unless that is done. Return the SUBMITTED that the journal lacks."""
         flow, journal, name, children = self._flow, self._journal, self._name, self._children
         generation = self._operation.generation
         while True:
@@ -148,9 +158,10 @@ class _Calling:
         for _, _, token in waiting:
             if offsets.get(token) is None:
                 await flow.update(Entry(EntryKind.OUTCOME, token.decode(), number=-1, state="deleted"))
-        if not is_submitted:
-            known = [-1 if (offset := offsets.get(token)) is None else offset for _, _, token in self._everyone()]
-            await flow.update(Entry(EntryKind.SUBMITTED, name, msgspec.msgpack.encode(known), generation=generation))
+        if is_submitted:
+            return None
+        known = [-1 if (offset := offsets.get(token)) is None else offset for _, _, token in self._everyone()]
+        return Entry(EntryKind.SUBMITTED, name, msgspec.msgpack.encode(known), generation=generation)
 
     async def _seal(self) -> None:
         """Keep the dead letters of the failed children from running."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 from corgi.base import flows, job_results
@@ -13,7 +14,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind, Parent
 from corgi.base.job_headers import check_job_options
 from corgi.base.limits import MIB
-from corgi.base.records import RecordFields, encode_batch
+from corgi.base.records import RecordFields
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
@@ -23,6 +24,7 @@ from corgi.client.flows.replay.callers import CALLERS, callers_header, callers_o
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.following import following
 from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.submissions import Submission
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
 from corgi.client.results.ids import JobAddress
@@ -83,6 +85,7 @@ class Children:
         self._parent = Parent(job.topic, job.partition, journal.token)
         self._first_token = flows.token_of_life(first_token(job, journal.token), journal.life)
         self._callers = [*callers_of(job, journal.token), self._parent]
+        self._shares_requests = bool(journal.format)  # Until level 11: a node may know only one parent.
         self._name = name
         self._call = call
         held = (job.header(job_results.HELD_KEYS) or b"").split()
@@ -141,11 +144,12 @@ class Children:
         offsets: dict[bytes, int | None] = {}
         if not stores:  # a topic that was created again can have fewer partitions
             children = [child for child in children if child[1] < route.partitions]
-        for partition, tokens, batch in self._batches(route, children, stores=stores):
+        for partition, records, share in self._batches(route, children, stores=stores):
             place = route.topic, partition
-            request = SubmitChildren(*place, self._parent, len(batch), marks.get(place, 0), stores, handles)
+            request = SubmitChildren(*place, self._parent, 0, marks.get(place, 0), stores, handles)
+            group, share = int(route.groups[partition]), share if self._shares_requests else inf
             try:
-                reply = await self._ask(request, int(route.groups[partition]), batch)
+                reply = await self._ask(Submission(request, group, list(records.values()), share))
             except CorgiError as error:
                 if error.code != "unknown-topic" or not await self._forget(route):
                     raise
@@ -153,7 +157,7 @@ class Children:
             self._updates.marks[place] = reply.mark
             if not reply.offsets:
                 return None
-            offsets |= zip(tokens, reply.offsets, strict=True)
+            offsets |= zip(records, reply.offsets, strict=True)
         return offsets
 
     async def _forget(self, route: TopicRoute) -> bool:
@@ -162,14 +166,15 @@ class Children:
             self._shell.core.topic_updated(info)
         return self._shell.core.routing.topics.get(route.name) is not route
 
-    async def _ask(self, request: SubmitChildren, group: int, batch: bytes) -> SubmitChildrenReply:
+    async def _ask(self, submission: Submission) -> SubmitChildrenReply:
         """Wait through an outage. A full queue fails the attempt instead, whose backoff frees the worker."""
-        ask = partial(ask_for, self._shell, request, SubmitChildrenReply, group=group, payload=(batch,))
+        ask = partial(self._updates.submissions.submit, submission)
         return await outlast_outage(self._shell, ask, unless=("topic-full", "overloaded"))
 
     def _batches(
         self, route: TopicRoute, children: Sequence[Child], *, stores: bool
-    ) -> Iterator[tuple[int, list[bytes], bytes]]:
+    ) -> Iterator[tuple[int, dict[bytes, RecordFields], float]]:
+        """Yield the partition of each request, its records by their tokens, and the fraction of it that they fill."""
         bytes_max = min(route.batch_bytes_max, MIB) - HEADER_BYTES
         by_partition: dict[int, list[Child]] = {}
         for child in children:
@@ -183,12 +188,13 @@ class Children:
                     raise StepError.mismatch(
                         "invalid-step", f"the keys of the call {self._name!r} differ from an earlier attempt's"
                     )
-                if records and (size + size_of(record) > bytes_max or len(records) == CHILDREN_PER_REQUEST):
-                    yield partition, list(records), encode_batch(list(records.values()))
+                own_size = size_of(record)
+                if records and (size + own_size > bytes_max or len(records) == CHILDREN_PER_REQUEST):
+                    yield partition, records, 1
                     records, size = {}, 0
                 records[token] = record
-                size += size_of(record)
-            yield partition, list(records), encode_batch(list(records.values()))
+                size += own_size
+            yield partition, records, max(size / bytes_max, len(records) / CHILDREN_PER_REQUEST)
 
     def _record(self, position: int, token: bytes) -> RecordFields:
         call, job = self._call, self._call.jobs[position]

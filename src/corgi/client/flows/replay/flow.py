@@ -28,6 +28,7 @@ from corgi.client.flows.replay.branches import Branch, Branches, outside_branche
 from corgi.client.flows.replay.errors import StepError, as_final, leaves
 from corgi.client.flows.replay.idleness import EndedIdleness, Idleness
 from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
+from corgi.client.flows.replay.lingering import LINGER_S
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
 from corgi.client.flows.replay.turns import Turns, Wait
 from corgi.client.flows.requests import step_name
@@ -135,9 +136,9 @@ class Flow:
 
     def operation(self, name: str, kind: EntryKind) -> Operation:
         """Begin an operation, for a ``with`` block."""
-        if self.is_over() or self.turns.is_stopped(self.branches.current()):
+        if self.is_over() or self.turns.is_stopped(branch := self.branches.current()):
             raise asyncio.CancelledError
-        operation = self._new_operation(name, kind)
+        operation = self._new_operation(name, kind, branch)
         operation.branch.in_operation = True
         self._running[id(operation)] = operation.branch
         self.turns.active += 1
@@ -257,10 +258,27 @@ class Flow:
             self._idleness.follow_journal()
             await self.turns.wait(operation.branch, wait, left_ms / 1000 + 0.001)
 
+    async def linger(self, operation: Operation, topic: str, missing: Callable[[], int]) -> None:
+        """Wait briefly for the outcomes of children in this topic, if they have usually come in time."""
+        lingering, may_linger = self.updates.lingering, self.journal.format and self._runner.may_linger(self._attempt)
+        if may_linger and missing() and lingering.is_promising(self.job.topic, topic):
+            await self.turns.wait(operation.branch, Wait(missing, inf, has_children=True, lingers=True), LINGER_S)
+            lingering.note_outcome(self.job.topic, topic, is_vain=missing() > 0)
+
     async def receive(self, operation: Operation, position: float, due_ms: float = 0) -> None:
         """Return when the function may have the outcome at this position."""
         await self.turns.receive(operation.branch, position, due_ms)
         self._setbacks.latest = None
+
+    def starts_at_once(self, operation: Operation) -> bool:
+        """Like ``receives_at_once``, for ``reach`` and ``start_work``."""
+        journal = self.journal
+        if operation.use or operation.action or self._passing or journal.new_paths or not journal.is_plain:
+            return False
+        if not self.turns.may_continue(operation.branch):
+            return False
+        operation.generation = 0
+        return True
 
     def receives_at_once(self, operation: Operation) -> bool:
         """Do all that ``reach`` and ``receive`` would, if the first use of a name has nothing to wait for."""
@@ -294,12 +312,12 @@ class Flow:
             text = f"{name!r} exceeds the limit of {flows.STEPS_MAX} steps and children for one job"
             raise StepError("too-many-steps", text)
 
-    def _new_operation(self, name: str, kind: EntryKind) -> Operation:
+    def _new_operation(self, name: str, kind: EntryKind, branch: Branch) -> Operation:
         """A name can be used again after a cancellation, and after a step's own failure."""
         with as_final:
             earlier = self._latest.get(step_name(name))
         use = 0 if earlier is None else earlier.use + 1
-        operation = Operation(name, kind, self.branches.current(), use, self._end_operation)
+        operation = Operation(name, kind, branch, use, self._end_operation)
         operation.state = flows.OF_WAIT if kind == EntryKind.WAIT else ""
         if earlier is not None:
             setback = earlier.setback
@@ -400,9 +418,8 @@ class Flow:
         """Append entries, and read those of others."""
         known = self.journal.count
         try:
-            await self.updates.update(
-                self.job, self.journal, entries, awaits, self.journal.life if self.is_loaded else -1
-            )
+            life = -1 if self._listed is None else self.journal.life
+            await self.updates.update(self.job, self.journal, entries, awaits, life)
         except CorgiError as error:
             if error.code in ("too-many-steps", "record-lost"):
                 raise StepError.of(error) from None
@@ -413,7 +430,7 @@ class Flow:
         if self.journal.count != known:
             self.turns.changed()
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[None]:
         """Run requests beside the function, until the attempt ends. An error fails the attempt."""
 
         async def run() -> None:
@@ -431,7 +448,7 @@ class Flow:
         task.add_done_callback(ended)
         return task
 
-    def spawn_active(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn_active(self, work: Coroutine[Any, Any, object]) -> None:
         """Like ``spawn``, but the flow is not idle until the work ends."""
 
         def ended(_: object) -> None:

@@ -4,8 +4,7 @@ It is *suspended* on proof that none of its branches can continue unaided: it re
 If that brings no news, its function is interrupted and its job postponed. Otherwise it *stays*: it lends out its slot,
 and asks the leader for news.
 
-A replay takes time in proportion to the journal. So a long flow that waits for one child, or for a moment, first
-*lingers*: it keeps its slot for up to LINGER_MS, and is suspended only if nothing happens in that time.
+A flow that will probably continue within LINGER_S *lingers*: it stays for that long, which saves a replay.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.lingering import LINGER_S
 from corgi.client.flows.replay.turns import Turns
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
@@ -28,9 +28,7 @@ RECHECK_S = 86_400.0  # after which a caller checks that its children still exis
 FOLLOW_PAUSE_S = 0.05
 UNANSWERED_PAUSE_S = 1.0  # between two requests that have brought no news
 LEND_AFTER_S = 0.05  # a branch between two steps need not compete for its slot
-LINGER_MS = 100
-LINGERING_ENTRIES = 32  # a shorter journal is replayed quickly
-PAUSE_DOUBLINGS_MAX = 8  # after lingering in vain, a flow does without it for exponentially more entries
+LINGERING_ENTRIES = 32  # a shorter journal is replayed quickly, so its flow does not linger for a sleep
 
 
 class IdleFlow(Protocol):
@@ -81,20 +79,23 @@ class Idleness:
         self._following: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._lending: asyncio.TimerHandle | None = None
         self._reclaimed: asyncio.Future[None] | None = None
+        self._reading: asyncio.Future[None] | None = None  # while it lingers
         self._is_evicted = False
 
     def idle(self, *, is_proven: bool) -> None:
         self._idle_at = self._flow.turns.changes
         self._is_proven = is_proven and not self._flow.must_stay
-        if self._is_proven:
+        if self._should_linger():
+            self._is_proven = False
+            self._linger()
+        elif self._is_proven:
             self._suspending = self._suspending or self._flow.spawn(self._suspend())
         elif self._lending is None and self._reclaimed is None and not self._attempt.is_lent:
             self._lending = self._loop.call_later(LEND_AFTER_S, self._lend)
 
     def has_slot(self) -> bool:
         if self._lending is not None:
-            self._lending.cancel()
-            self._lending = None
+            self._end_lending()
         if self._attempt.is_lent:
             self._reclaimed = self._runner.reclaim(self._attempt)
             self._reclaimed.add_done_callback(self._continue)
@@ -109,9 +110,11 @@ class Idleness:
         """Return whether a staying attempt still waits, and has read all its news."""
         known = self._flow.journal.count
         await asyncio.wait([self._flow.spawn(self._flow.update())])
-        return self._attempt.is_lent and self._flow.journal.count == known
+        return self._attempt.is_lent and self._flow.journal.count == known and not self._lingers()
 
     def close(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()
         if self._following is not None:
             self._following.cancel()
             self._following = None
@@ -123,6 +126,11 @@ class Idleness:
         self._runner.restart_timeout(self._attempt)
         self._flow.turns.changed()
 
+    def _end_lending(self) -> None:
+        if self._lending is not None:
+            self._lending.cancel()
+            self._lending = None
+
     def _lend(self) -> None:
         self._lending = None
         if not (self._flow.turns.is_closed or self._flow.turns.active):
@@ -131,7 +139,7 @@ class Idleness:
 
     def _follow_unless_suspending(self) -> None:
         self._following = None
-        if self._suspending is None:
+        if self._suspending is None and not self._lingers():
             self._restart_following()
         else:
             self.follow_journal()
@@ -159,8 +167,6 @@ class Idleness:
             while self._is_proven and turns.changes == self._idle_at:
                 proven_at, known = self._idle_at, self._flow.journal.count
                 await self._flow.store_decisions()
-                if self._should_linger() and await self._lingered(proven_at):
-                    continue
                 await self._flow.update(awaits=self._awaited())
                 if turns.changes == proven_at and self._flow.journal.count == known:
                     self._flow.interrupt(Waiting(self._postponement_s()))
@@ -168,29 +174,34 @@ class Idleness:
         finally:
             self._suspending = None
 
-    def _should_linger(self) -> bool:
-        journal, waits = self._flow.journal, self._flow.turns.waits
-        if journal.count < max(LINGERING_ENTRIES, journal.lingers_from) or len(waits) != 1:
-            return False
-        (wait,) = waits.values()
-        may_end_soon = self._awaited() == 1 if wait.has_children else wait.due_ms < self._updates.now_ms() + LINGER_MS
-        return may_end_soon and self._runner.may_linger(self._attempt, LINGER_MS / 1000)
+    def _lingers(self) -> bool:
+        return any(wait.lingers for wait in self._flow.turns.waits.values())
 
-    async def _lingered(self, proven_at: int) -> bool:
-        """Wait briefly for an entry, and return whether anything has happened. The timeout restarts, as in a replay."""
-        flow, journal = self._flow, self._flow.journal
-        known = journal.count
-        self._runner.restart_timeout(self._attempt)
-        count = await self._updates.await_entry(flow.job, known, is_idle=True, wait_ms=LINGER_MS)
-        if count > journal.count:
-            self._runner.restart_timeout(self._attempt)
-            await flow.update()
-        if flow.turns.changes != proven_at:
-            journal.vain_lingerings = 0
+    def _should_linger(self) -> bool:
+        if self._lingers():
             return True
-        journal.vain_lingerings = min(journal.vain_lingerings + 1, PAUSE_DOUBLINGS_MAX)
-        journal.lingers_from = known + 2**journal.vain_lingerings
-        return False
+        waits = self._flow.turns.waits.values()
+        if not self._is_proven or self._flow.journal.count < LINGERING_ENTRIES or len(waits) != 1:
+            return False
+        is_due_soon = next(iter(waits)).due_ms < self._updates.now_ms() + LINGER_S * 1000
+        return is_due_soon and self._runner.may_linger(self._attempt)
+
+    def _linger(self) -> None:
+        flow = self._flow
+        if not self._attempt.is_lent and self._reclaimed is None:
+            self._end_lending()
+            self._runner.lend(self._attempt, self)
+            if isinstance(self._following, asyncio.Task):  # its request says that the attempt works
+                self._restart_following()
+        if self._reading is not None:
+            self._reading.cancel()
+        if count := self._awaited():
+            self._reading = self._updates.lingering.read(flow.job, flow.journal, count)
+            self._reading.add_done_callback(self._note_read)
+
+    def _note_read(self, reading: asyncio.Future[None]) -> None:
+        if not reading.cancelled():
+            self._flow.turns.changed()
 
     def evict(self, limit_s: float) -> None:
         """End a staying attempt. Its function may take that for an error, which then does not count."""

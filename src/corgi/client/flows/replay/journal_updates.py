@@ -9,8 +9,9 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import NamedTuple, cast
+from typing import cast
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from corgi.base.backoff import Backoff
@@ -21,6 +22,8 @@ from corgi.base.limits import KIB, MIB
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.flows.journal import Journal
+from corgi.client.flows.replay.lingering import Lingering
+from corgi.client.flows.replay.submissions import Submissions
 from corgi.client.results.watch import RETRY_S, is_outage, outlast_outage
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.flow_messages import (
@@ -42,7 +45,7 @@ POSTPONED_S = 1.0  # after which the leader has stored a postponement
 Place = tuple[str, int]  # a topic and a partition
 
 
-class _Update(NamedTuple):
+class _Update(Struct, frozen=True):
     journal: Journal
     job: Delivered[bytes]
     entries: Sequence[Entry]
@@ -72,6 +75,8 @@ class JournalUpdates:
         self.mq = mq
         self.shell = shell = mq._shell
         self.marks: dict[tuple[int, int], int] = {}
+        self.lingering = Lingering(shell)
+        self.submissions = Submissions(shell)
         self._queues: dict[Place, deque[_Update]] = {}
         self._senders: set[asyncio.Task[None]] = set()
         self._kept: dict[bytes, tuple[Journal, int]] = {}  # each with its size; the oldest comes first
@@ -110,20 +115,20 @@ class JournalUpdates:
     ) -> asyncio.Future[None]:
         """Append entries, and read those of others. It outlasts outages, so that a finished step need not run again."""
         place = job.topic, job.partition
-        if place not in self._queues:
-            self._queues[place] = deque()
+        if (queue := self._queues.get(place)) is None:
+            queue = self._queues[place] = deque()
             self._senders.add(sender := self.shell.loop.create_task(self._send_all(place)))
             sender.add_done_callback(self._senders.discard)
-        self._queues[place].append(_Update(journal, job, entries, awaits, life, self.shell.loop.create_future()))
-        return self._queues[place][-1].done
+        queue.append(_Update(journal, job, entries, awaits, life, done := self.shell.loop.create_future()))
+        return done
 
     async def head_of(self, job: Delivered[bytes]) -> FlowState | None:
         """Return a job's state without its entries, or None if it has no journal. This creates nothing."""
         return await self._read(job, 2 * ENTRIES_MAX, 0, is_idle=False)
 
-    async def await_entry(self, job: Delivered[bytes], known: int, *, is_idle: bool, wait_ms: int = WAIT_MS_MAX) -> int:
+    async def await_entry(self, job: Delivered[bytes], known: int, *, is_idle: bool) -> int:
         """Return the number of a journal's entries, once it exceeds this one or some time has passed."""
-        state = await self._read(job, known, wait_ms, is_idle=is_idle)
+        state = await self._read(job, known, WAIT_MS_MAX, is_idle=is_idle)
         return 0 if state is None else state.count
 
     def wake_soon(self, job: Delivered[bytes]) -> None:
@@ -148,6 +153,8 @@ class JournalUpdates:
         return (await outlast_outage(self.shell, ask)).flow
 
     def close(self) -> None:
+        self.lingering.close()
+        self.submissions.close()
         for sender in self._senders:
             sender.cancel()
 
@@ -189,10 +196,10 @@ class JournalUpdates:
         for (journal, updates), flow, state in zip(portion.items(), flows, reply.flows, strict=True):
             if state.error:
                 _end(updates, error_from_number(state.error, state.message))
-            elif _read(journal, state, flow.entries):
+            elif _read(journal, state, flow):
                 _end(updates, None)
             else:
-                unread[journal] = [update._replace(entries=(), awaits=0) for update in updates]
+                unread[journal] = [replace(update, entries=(), awaits=0) for update in updates]
         return unread
 
 
@@ -201,7 +208,9 @@ def _take_portion(queue: deque[_Update]) -> Portion:
     size = count = 0
     while queue and len(portion) < FLOWS_MAX:
         entries = queue[0].entries
-        size += ENTRY_BYTES + sum([one.size + 4 * len(one.name + one.text) + ENTRY_BYTES for one in entries])
+        size += ENTRY_BYTES
+        for one in entries:
+            size += one.size + 4 * len(one.name + one.text) + ENTRY_BYTES
         count += len(entries)
         if portion and (size > REQUEST_BYTES or count > ENTRIES_PER_REQUEST):
             break
@@ -210,30 +219,38 @@ def _take_portion(queue: deque[_Update]) -> Portion:
 
 
 def _request_of(journal: Journal, updates: Sequence[_Update]) -> FlowUpdate:
-    entries = tuple([entry for update in updates for entry in update.entries])
     last = updates[-1]
-    offset, awaits = Offset(last.job.offset), min([one.awaits for one in updates if one.awaits], default=0)
+    entries, awaits = tuple(last.entries), last.awaits
+    if len(updates) > 1:
+        entries = tuple([entry for update in updates for entry in update.entries])
+        awaits = min([one.awaits for one in updates if one.awaits], default=0)
     known = journal.count, journal.born_ms
-    return FlowUpdate(journal.token, offset, *known, entries, awaits, last.job.attempt, FORMAT, last.life)
+    return FlowUpdate(
+        journal.token, Offset(last.job.offset), *known, entries, awaits, last.job.attempt, FORMAT, last.life
+    )
 
 
-def _read(journal: Journal, state: FlowState, sent: Sequence[Entry]) -> bool:
-    """Add a reply's entries to their journal, and return whether that is complete."""
-    if state.first != journal.count or state.born_ms != journal.born_ms:
+def _read(journal: Journal, state: FlowState, flow: FlowUpdate) -> bool:
+    """Add a reply's entries to their journal, and return whether that is complete.
+
+    ``Lingering`` may have added some of them since the request was sent.
+    """
+    sent = flow.entries
+    if state.first != flow.known or state.born_ms != journal.born_ms:
         journal.restart(state.born_ms, state.life)
     journal.run, journal.forgiven, journal.format = state.run, state.forgiven, state.format
-    entries = list(state.entries)
-    is_complete = state.first + len(entries) >= state.count
-    if is_complete and sent:
-        echoed = zip(sent, entries[-len(sent) :], strict=True)
-        entries[-len(sent) :] = [replace(own, time_ms=echo.time_ms) for own, echo in echoed]
-    for entry in entries:
-        journal.add(entry)
+    is_complete = state.first + len(state.entries) >= state.count
+    own_from = len(state.entries) - is_complete * len(sent)
+    for at in range(journal.count - state.first, len(state.entries)):
+        entry = state.entries[at]
+        journal.add(entry if at < own_from else replace(sent[at - own_from], time_ms=entry.time_ms))
     return is_complete
 
 
 def _end(updates: Sequence[_Update], error: CorgiError | None) -> None:
-    for done in [update.done for update in updates if not update.done.done()]:
+    for update in updates:
+        if (done := update.done).done():
+            continue
         if error is None:
             done.set_result(None)
         else:

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Asyn
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from functools import partial
+from types import FunctionType
 from typing import Any
 
 lazy from corgi.client.consume.handlers.threads import future_safe
@@ -48,22 +49,27 @@ class Hooks:
 async def run_work(name: str, work: partial[Any], hooks: Hooks, context: object, in_thread: InThread) -> Any:
     """Return the value of a coroutine function, or of a plain function that ``in_thread`` calls."""
 
-    def call_plain() -> Any:
-        with django_committed(name):
-            return hooks.around_plain(context, work)
-
-    async def await_plain() -> Any:
-        returned = await in_thread(partial(copy_context().run, future_safe(call_plain)))
-        if not inspect.isawaitable(returned):
-            return returned
-        return await Hooks(in_place=hooks.in_place).around(context, lambda: returned, in_place=True)
-
-    is_coroutine = inspect.iscoroutinefunction(work)
-    start = work if is_coroutine else await_plain
+    function = work.func
+    is_coroutine = (
+        type(function) is FunctionType and bool(function.__code__.co_flags & inspect.CO_COROUTINE)  # the quick test
+    ) or inspect.iscoroutinefunction(work)
+    start = work if is_coroutine else partial(_run_plain, name, work, hooks, context, in_thread)
+    if hooks.on_loop or hooks.in_place:
+        start = partial(hooks.around, context, start, in_place=is_coroutine)
     marked = in_step.set(name)
     try:
         with sqlalchemy_committed(name):
-            has_hooks = hooks.on_loop or hooks.in_place
-            return await (hooks.around(context, start, in_place=is_coroutine) if has_hooks else start())
+            return await start()
     finally:
         in_step.reset(marked)
+
+
+async def _run_plain(name: str, work: partial[Any], hooks: Hooks, context: object, in_thread: InThread) -> Any:
+    def call() -> Any:
+        with django_committed(name):
+            return hooks.around_plain(context, work)
+
+    returned = await in_thread(partial(copy_context().run, future_safe(call)))
+    if not inspect.isawaitable(returned):
+        return returned
+    return await Hooks(in_place=hooks.in_place).around(context, lambda: returned, in_place=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from corgi.client.flows.replay.errors import StepError
 
+_UNCHECKED = nullcontext()
 _WRITE = re.compile(
     r"(\s|/\*.*?\*/|--[^\n]*\n)*(alter|call|copy|create|delete|drop|insert|merge|replace|truncate|update"
     r"|with\b.*\b(insert\s+into|delete\s+from|update\s+\S+\s+set))\b",
@@ -52,12 +53,13 @@ def watch_attempt() -> None:
         _writes.set(Writes())
 
 
-@contextmanager
-def sqlalchemy_committed(name: str) -> Iterator[None]:
+def sqlalchemy_committed(name: str) -> AbstractContextManager[None]:
     """Raise StepError if the block leaves statements uncommitted, or changes in a session."""
-    if "sqlalchemy" not in sys.modules:
-        yield
-        return
+    return _sqlalchemy_committed(name) if "sqlalchemy" in sys.modules else _UNCHECKED
+
+
+@contextmanager
+def _sqlalchemy_committed(name: str) -> Iterator[None]:
     _listen()
     outer, own = _writes.get() or Writes(), Writes()
     before, earlier = _changed_objects(outer), len(outer.unattributed)

@@ -62,10 +62,15 @@ async def step(
         operation.action = action
         if not flow.is_loaded:
             await flow.load()
-        if (stored := flow.journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
+        journal, tries = flow.journal, None
+        if options is NO_OPTIONS and not journal.has_step(name) and flow.starts_at_once(operation):
+            flow.check_limit(name, 1)
+            await (tries := Tries(flow, operation, type_, work, options)).run(None, None)
+        if (stored := journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
             return stored_value(type_.decode, stored, name)
-        await flow.reach(operation, operation.first)
-        return await Tries(flow, operation, type_, work, options).outcome()
+        if tries is None:
+            await flow.reach(operation, operation.first)
+        return await (tries or Tries(flow, operation, type_, work, options)).outcome()
 
 
 class Tries:
@@ -123,8 +128,12 @@ class Tries:
         is_plain = self._options is NO_OPTIONS
         policy, timeout_s = (None, None) if is_plain else self._options.validated(flow.updates.shell.chance)
         await flow.start_work(self._operation)
-        if self._journal.count != known and (self._journal.get(EntryKind.STEP, name) or self._failure()):
-            return
+        if self._journal.count == known or not (self._journal.get(EntryKind.STEP, name) or self._failure()):
+            await self.run(policy, timeout_s)
+
+    async def run(self, policy: RetryPolicy | None, timeout_s: float | None) -> None:
+        """Do the work, and store its value or its failure."""
+        flow, name = self._flow, self._name
         clock = flow.updates.shell.loop.time
         began = clock()
         try:

@@ -36,13 +36,14 @@ Future = asyncio.Future[None]
 class Wait(NamedTuple):
     """``missing`` returns the least number of entries that can end it, or 0 once they are there.
 
-    Any entry can end a sleep, but none needs to wake its job.
+    Any entry can end a sleep, but none needs to wake its job. One that ``lingers`` ends soon in any case.
     """
 
     missing: Callable[[], int] | None
     due_ms: float
     has_children: bool = False
     is_sleep: bool = False
+    lingers: bool = False
 
 
 class Idleness(Protocol):
@@ -160,7 +161,7 @@ class Turns:
     def changed(self) -> None:
         """Note that a branch has run, or that the journal or ``active`` has changed."""
         self.changes += 1
-        if self._seen_count != self._journal.count:
+        if self.waits and self._seen_count != self._journal.count:
             self._end_waits()
         if self._parked and not (self._is_running or self.is_closed):
             self._is_running, self._restless = True, 0
