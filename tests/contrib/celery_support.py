@@ -27,12 +27,14 @@ embedded = importlib.import_module("corgi.testing.embedded")
 
 
 @contextmanager
-def worker(app: Celery, pool: str, concurrency: int = 2, *options: str) -> Iterator[subprocess.Popen[bytes]]:
+def worker(
+    app: Celery, pool: str, concurrency: int = 2, *options: str, events: bool = True
+) -> Iterator[subprocess.Popen[bytes]]:
     settings = {"TEST_CELERY_URL": app.conf.broker_url, "TEST_CELERY_BACKEND": app.conf.result_backend}
     settings["TEST_CELERY_SESSION_S"] = str(app.conf.broker_transport_options["session_timeout"])
     command = [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "-P", pool, "-c", str(concurrency)]
     with subprocess.Popen(
-        [*command, "-E", "--without-mingle", "-n", "one@test", *options],
+        [*command, *["-E"] * events, "--without-mingle", "-n", "one@test", *options],
         cwd=Path(__file__).parent,
         env=os.environ | settings,
         start_new_session=True,

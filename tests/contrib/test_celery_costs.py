@@ -63,8 +63,8 @@ def test_result_after_a_state_is_not_tried_as_the_first(backend, costs):
 @pytest.mark.long
 def test_success_with_a_lost_reply_is_stored_once(backend, monkeypatch):
     async def lose_reply(*arguments):
-        assert await publish_first(*arguments)
-        return False
+        assert not await publish_first(*arguments)
+        return {0}
 
     monkeypatch.setattr("corgi.contrib.jobs.results.publish_first", lose_reply)
     backend.mark_as_done("task", 1)

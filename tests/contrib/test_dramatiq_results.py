@@ -93,6 +93,25 @@ def test_call_waits_for_a_pending_result(shop, writes, call):
     assert (has_waited, shop.backend.get_result(message), shop.stats().unsettled) == (True, 1, 0)
 
 
+def test_task_that_runs_during_a_pause_is_not_repeated(shop):
+    finish, starts = threading.Event(), []
+    slow = dramatiq.actor(lambda n: starts.append(n) or finish.wait(PATIENCE_S), actor_name="slow", broker=shop.broker)
+    for number in range(2):
+        slow.send(number)
+    with running(shop.broker, threads=1) as worker:
+        eventually_sync(lambda: starts and worker.work_queue.unfinished_tasks == 2)
+        pausing = threading.Thread(target=worker.pause)
+        pausing.start()
+        with shop.mq.receiver(shop.topic, group=jobs.GROUP, prefetch=2) as other:
+            returned = other.receive(2, PATIENCE_S)
+            finish.set()
+            pausing.join(PATIENCE_S)
+            assert (len(returned), shop.stats().unsettled) == (1, 1)
+        worker.resume()
+        shop.broker.join("default", timeout=PATIENCE_MS)
+    assert sorted(starts) == [0, 1]
+
+
 def is_blocked_in(function):
     """Return whether a thread waits for pending results below this function."""
     stacks = ["".join(traceback.format_stack(frame)) for frame in sys._current_frames().values()]

@@ -245,6 +245,36 @@ async def test_taskiq_results_retries_and_dead_letters(capsys):
     assert len(letters) == 2
 
 
+@pytest.mark.parametrize("batches_fail", [False, True])
+async def test_taskiq_results_share_writes_and_precede_acknowledgements(servers, monkeypatch, batches_fail):
+    from corgi.contrib.jobs import ResultStore
+
+    async def held(store, mq, items, **options):
+        sizes.append(len(items))
+        await allowed.wait()
+        return set(range(len(items))) if batches_fail else await put_many(store, mq, items, **options)
+
+    async def echo(number):
+        calls.append(number)
+        return number
+
+    sizes, calls, allowed, put_many = [], [], asyncio.Event(), ResultStore.put_many
+    monkeypatch.setattr(ResultStore, "put_many", held)
+    monkeypatch.setattr("taskiq.receiver.receiver.time", lambda: 0.0)  # so every task is short
+    prefix = f"batches-{batches_fail:d}"
+    broker = taskiq_broker(servers, prefix)
+    task = broker.register_task(echo, "echo")
+    sent = [await task.kiq(number) for number in range(20)]
+    assert not await sent[0].is_ready()  # which connects the backend
+    async with corgi.connect(servers) as mq, taskiq_worker(broker, max_async_tasks=20):
+        await eventually(lambda: len(calls) == 20 and sizes)
+        unsettled = (await mq.queues.stats(f"{prefix}.default", group=jobs.GROUP)).unsettled
+        allowed.set()
+        assert [(await taskiq_result(one)).return_value for one in sent] == list(range(20))
+    assert (unsettled, sum(sizes)) == (20, 20)
+    assert len(sizes) <= 3
+
+
 async def test_taskiq_fails_an_exhausted_task(servers):
     broker = taskiq_broker(servers, "exhausted-task", attempts=1)
     sent = await broker.register_task(lambda: "ran", "task").kiq()

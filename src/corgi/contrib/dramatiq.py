@@ -40,8 +40,9 @@ from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError, record_retry
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import is_too_large, short_error
-from corgi.contrib.jobs.pending_results import VALUE_BYTES_MAX, PendingResult, PendingResults
+from corgi.contrib.jobs.pending_results import PendingResults
 from corgi.contrib.jobs.prefetch import GrowingPrefetch
+from corgi.contrib.jobs.result_batches import VALUE_BYTES_MAX, Result
 from corgi.contrib.jobs.topics import purge_tasks
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
@@ -176,7 +177,7 @@ class CorgiBroker(Broker):
         return message
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
-        """Return the calling thread's consumer. A worker asks again after a pause, while it still holds messages."""
+        """Return the calling thread's consumer, which lasts until the worker closes it."""
         topic, key = self._topic(queue_name), (threading.current_thread(), queue_name)
         if key not in self._consumers:
             with _translated():
@@ -293,7 +294,7 @@ class _Delivery(MessageProxy):
         self.received = received
         self.source = source
         self.withdrawn = False
-        self.unstored: tuple[ResultStore, str, bytes, float] | None = None  # a deferred result, with its lifetime in s
+        self.unstored: Result | None = None  # a deferred result
         self._claimed = threading.Lock()
 
     def claim(self) -> bool:
@@ -354,29 +355,34 @@ class _Consumer(Consumer):
         return None
 
     def ack(self, message: MessageProxy) -> None:
-        self._unsettled.pop(id(message), None)
+        try:
+            self._acknowledge(message)
+        finally:
+            self._unsettled.pop(id(message), None)
+
+    def _acknowledge(self, message: MessageProxy) -> None:
         if message.withdrawn:
             return
         if self.prefetch is not None:
             self.prefetch.count_finished()
         if message.unstored is not None:
-            store, key, value, expires_s = message.unstored
-            result = PendingResult(message.received, store, key, value, expires_s, partial(self._fail_refused, message))
-            PendingResults.of(self.source.client).add(result)
+            PendingResults.of(self.source.client).add(message.unstored, partial(self._fail_refused, message))
             return
         error = private.exception_of(message)
         if error is not None:  # the Retries middleware has enqueued another message
             self.source.settle(partial(message.received.record_failure, error))
             self.source.settle(partial(record_retry, message.received))
-        self.source.acknowledge(message.received, is_busy=bool(self._unsettled))
+        self.source.acknowledge(message.received, is_busy=len(self._unsettled) > 1)
 
     def nack(self, message: MessageProxy) -> None:
-        self._unsettled.pop(id(message), None)
-        if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing
-            with suppress(CorgiError):
-                _store_failure(self._broker, message, ActorNotFound(message.actor_name))
-        reason = private.exception_of(message) or "the message was marked as failed"
-        self.source.settle(partial(message.received.reject, reason))
+        try:
+            if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing
+                with suppress(CorgiError):
+                    _store_failure(self._broker, message, ActorNotFound(message.actor_name))
+            reason = private.exception_of(message) or "the message was marked as failed"
+            self.source.settle(partial(message.received.reject, reason))
+        finally:
+            self._unsettled.pop(id(message), None)
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
@@ -384,7 +390,9 @@ class _Consumer(Consumer):
             self.source.settle(message.received.release)
 
     def close(self) -> None:
-        if not self.is_stopping:  # a pause; a stopping worker has waited for as long as it may
+        if getattr(threading.current_thread(), "paused", False):
+            self._finish_running()
+        if not self.is_stopping:  # a stopping worker has waited for as long as it may
             with suppress(CorgiError):
                 PendingResults.of(self.source.client).wait()
         self._on_close()
@@ -394,7 +402,17 @@ class _Consumer(Consumer):
     def set_prefetch(self, prefetch: int) -> None:
         """Change the limit, and return the newest messages beyond it. This runs in the client's thread."""
         self.source.set_prefetch(prefetch)
-        for delivery in list(self._unsettled.copy().values())[prefetch:]:
+        self._return_unstarted(keep=prefetch)
+
+    def _finish_running(self) -> None:
+        """Wait for the messages that a paused worker still runs. Closing the source would return them too."""
+        self.source.drain()
+        self._return_unstarted(keep=0)
+        while self._unsettled and not self.is_stopping:
+            time.sleep(JOIN_POLL_S)
+
+    def _return_unstarted(self, *, keep: int) -> None:
+        for delivery in list(self._unsettled.copy().values())[keep:]:
             if delivery.claim():
                 self.requeue([delivery])
 
@@ -444,14 +462,14 @@ class CorgiBackend(private.Backend):
     def _read_result(self, key: str, wait_s: float = 0, limit: limits.Limit = limits.REQUESTS) -> Any:
         if not wait_s:  # otherwise the cluster reports a pending result too
             with _translated():
-                PendingResults.of(self._client()).wait(key, limit_outside_task(limit))
+                PendingResults.of(self._client()).wait(key.encode(), limit_outside_task(limit))
         value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s), limit)
         return Missing if value is None else self.encoder.decode(value)
 
     def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         value = self.encoder.encode(result)
         if (delivery := _deferring.get()) is not None and len(value) <= VALUE_BYTES_MAX:
-            delivery.unstored = (self._results, key, value, ttl_ms / 1000)
+            delivery.unstored = Result(delivery.received, self._results, key.encode(), value, ttl_ms / 1000)
             return
         _call(self._client, lambda mq: self._results.put(mq, key, value, expires_s=ttl_ms / 1000), limits.PUBLISHES)
 

@@ -29,12 +29,13 @@ from taskiq.serializers import JSONSerializer
 from taskiq.utils import maybe_awaitable
 
 from corgi import Corgi, CorgiError, Received
-from corgi._internal import allows_attempt
+from corgi._internal import allows_attempt, with_current_trace
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, record_retry, start
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.oversized import OutcomeTooLargeError, is_too_large, short_error
+from corgi.contrib.jobs.result_batches import VALUE_BYTES_MAX, AwaitedResults, Result
 from corgi.contrib.jobs.workers import (
     HEADER_CHARACTERS_MAX,
     TIMEOUTS,
@@ -337,6 +338,7 @@ class CorgiResultBackend(AsyncResultBackend[T]):
     ) -> None:
         self._connection = Connection(url, TIMEOUTS | connect_options)
         self._results = ResultStore(f"{check_prefix(prefix)}-results", expires)
+        self._batches = AwaitedResults(self._connection)
         self._serializer = serializer or JSONSerializer()
 
     async def shutdown(self) -> None:
@@ -374,7 +376,9 @@ class CorgiResultBackend(AsyncResultBackend[T]):
 
     async def _put(self, key: str, model: TaskiqResult[T] | TaskProgress[Any]) -> None:
         value = self._serializer.dumpb(model.model_dump(mode="json"))
-        await _request(self._connection, lambda mq: self._results.put(mq, key, value), CorgiResultSetError)
+        task = current_task.get() if _may_share_write(model, value) else None
+        if task is None or not await self._batches.add(Result(task, self._results, key.encode(), value)):
+            await _request(self._connection, lambda mq: self._results.put(mq, key, value), CorgiResultSetError)
 
     async def _get(self, key: str) -> bytes | None:
         return await _request(self._connection, lambda mq: self._results.get(mq, key), CorgiResultGetError)
@@ -411,6 +415,12 @@ class CorgiScheduleSource(ScheduleSource):
         """Delete a schedule for a single time once it has been sent."""
         if task.time is not None and not task.cron:
             await self.delete_schedule(task.schedule_id)
+
+
+def _may_share_write(model: object, value: bytes) -> bool:
+    """Return whether this is the small, untraced result of a short task. A longer one may block the event loop."""
+    is_short = isinstance(model, TaskiqResult) and not model.execution_time  # which Taskiq rounds to 10 ms
+    return is_short and _has_run.get() and len(value) <= VALUE_BYTES_MAX and not with_current_trace(None)
 
 
 def _too_large(result: TaskiqResult[Any], refusal: CorgiError) -> TaskiqResult[Any]:

@@ -90,9 +90,10 @@ class LookUpKeyReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class PublishFirst(WireRequest, frozen=True, array_like=True, gc=False):
-    """Stores the one message in the payload, if the leader can tell at once that its key has had none."""
+    """Stores the messages in the payload, if the leader can tell at once that none of their keys has had one."""
 
     TYPE: ClassVar[int] = 360
+    MESSAGES_MAX: ClassVar[int] = 64
     topic: TopicId
     partition: int
     length: int

@@ -149,9 +149,20 @@ def test_other_topics_are_refused(config):
     assert Results(**config).first(b"key") == INVALID
 
 
-def test_several_messages_are_refused(cluster):
-    batch = encode_batch([(key, b"", (), cluster.clock.wall_ms()) for key in (b"new", b"starts the index")])
-    assert cluster.request(PublishFirst(cluster.topic, 0, len(batch)), batch).error == INVALID
+@pytest.mark.parametrize(
+    ("keys", "error"),
+    [
+        ([b"new", b"other"], 0),
+        ([b"new", b"starts the index"], DUPLICATE),
+        ([b"new", b"new"], INVALID),
+        ([b"new", *(b"%d" % number for number in range(PublishFirst.MESSAGES_MAX))], INVALID),
+    ],
+    ids=["new", "old", "repeated", "too many"],
+)
+def test_several_messages_are_all_stored_or_none(cluster, keys, error):
+    batch = encode_batch([(key, b"value", (), cluster.clock.wall_ms()) for key in keys])
+    assert cluster.request(PublishFirst(cluster.topic, 0, len(batch)), batch, step=0.05).error == error
+    assert cluster.values(b"new") == ([] if error else [b"value"])
 
 
 def test_rules_of_the_topic_apply():
@@ -166,7 +177,7 @@ async def test_client_declines_what_needs_the_usual_path(virtual_cluster):
         await mq.publish("results", b"", key="old")
 
         async def first(key, value=b"value", topic="results"):
-            return await publish_first(mq.topics, topic, key, value, ())
+            return not await publish_first(mq.topics, topic, [(key, value)], ())
 
         await first(b"starts the index")
         assert await asyncio.gather(*[first(b"%d" % number) for number in range(100)]) == [True] * 100
@@ -174,6 +185,15 @@ async def test_client_declines_what_needs_the_usual_path(virtual_cluster):
         assert not await first(b"old")
         assert not await first(b"large", bytes(VALUE_BYTES_MAX + 1))
         assert not await first(b"key", topic="absent")
+
+
+async def test_client_splits_by_partition_and_declines_a_repeated_key(virtual_cluster):
+    items = [(b"%d" % number, b"first") for number in range(200)]
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await mq.topics.create("results", cleanup="compact", partitions=2)
+        await asyncio.gather(*[mq.get("results", key) for key, _ in items[:10]])  # starts the indexes
+        assert await publish_first(mq.topics, "results", [*items, (b"7", b"second")], ()) == {200}
+        assert {(await mq.get("results", key)).value for key, _ in items} == {b"first"}
 
 
 async def test_client_compresses_with_its_codec(virtual_cluster, monkeypatch):
@@ -186,6 +206,6 @@ async def test_client_compresses_with_its_codec(virtual_cluster, monkeypatch):
     async with corgi.connect(virtual_cluster.servers, compression="gzip") as mq:
         await mq.topics.create("results", cleanup="compact")
         await mq.get("results", "starts the index")
-        assert await publish_first(mq.topics, "results", b"key", bytes(10_000), ())
+        assert not await publish_first(mq.topics, "results", [(b"key", bytes(10_000))], ())
         assert (await mq.get("results", "key")).value == bytes(10_000)
     assert sizes[0] < 1_000

@@ -1,4 +1,4 @@
-"""The service that stores a message unless its key has one, which saves a client the read before its write.
+"""The service that stores messages unless a key has one, which saves a client the reads before its writes.
 
 The leader needs no barrier. It refuses unless its key index has every write that was acknowledged in its ballot or
 before, and the write is fenced to that ballot. A refusal only means that the client must read the key itself.
@@ -63,23 +63,26 @@ class FirstValues(Service):
         check_plain_batch(payload)
         check_writable(route, payload)
         check_capacity(route, payload)
-        records = read_batch(payload, checked=True)
-        if log.settings.queues or not log.settings.compacted or len(records) != 1:
-            raise CorgiError("invalid-argument", "this request needs one message, and a compacted topic without queues")
+        keys = [record.key or b"" for record in read_batch(payload, checked=True)]
+        if log.settings.queues or not log.settings.compacted:
+            raise CorgiError("invalid-argument", "this request needs a compacted topic without queues")
+        if not 0 < len(keys) <= message.MESSAGES_MAX or len(set(keys)) < len(keys):
+            raise CorgiError("invalid-argument", f"this request needs 1 to {message.MESSAGES_MAX} different keys")
         group = self._host.groups[number]
         if not group.has_every_write or group.backlog.limited_until:
             raise CorgiError("unsettled", "only a leader that is up to date can tell that a key is new")
-        if not self._is_new(group, log, records[0].key or b""):
-            raise CorgiError("duplicate", "the key may have a message")
+        if not self._are_new(group, log, keys):
+            raise CorgiError("duplicate", "a key may have a message")
         return group
 
-    def _is_new(self, group: PaxosGroup, log: PartitionLog, key: bytes) -> bool:
+    def _are_new(self, group: PaxosGroup, log: PartitionLog, keys: list[bytes]) -> bool:
         self._indexes.catch_up(log)
         index = self._indexes.for_lookup(group.id, log)
         if index is None or index.awaits(0, log.end):
             return False
         try:
-            return not (index.find(index.hash_of(key), log.start, log.end, 1)[0] or index.has_unreadable())
+            has_message = any(index.find(index.hash_of(key), log.start, log.end, 1)[0] for key in keys)
+            return not (has_message or index.has_unreadable())
         except UnreadableRun as error:
             self._indexes.failed(index, error)
             return False

@@ -18,9 +18,10 @@ from celery.exceptions import BackendError, ChordError, SoftTimeLimitExceeded
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.time import get_exponential_backoff_interval
 
-from corgi import Corgi, CorgiError
+from corgi import Corgi, CorgiError, Received
 from corgi._internal import limits
 from corgi.contrib import jobs
+from corgi.contrib.celery import deferred
 from corgi.contrib.celery.chords import Chords, Header
 from corgi.contrib.celery.dependents import fail_chord_body
 from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_transient, timed_out
@@ -28,6 +29,8 @@ from corgi.contrib.celery.outages import patience_s, reachable, request_limit
 from corgi.contrib.celery.settings import Cluster, has_token, masked
 from corgi.contrib.celery.watch import Watch
 from corgi.contrib.jobs.oversized import is_too_large, short_error, short_text
+from corgi.contrib.jobs.pending_results import PendingResults
+from corgi.contrib.jobs.result_batches import VALUE_BYTES_MAX, Result
 from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
@@ -40,6 +43,7 @@ UNAVAILABLE_S = 2.0  # how long a call outside a task waits for a node
 FORGET_S = 10.0  # how long a deletion outside a worker waits for an answer, as a read does
 
 _key_being_stored: ContextVar[bytes | None] = ContextVar("corgi_key_being_stored", default=None)
+_deferring: ContextVar[deferred.Run | None] = ContextVar("corgi_deferring", default=None)
 _read_deadline: ContextVar[float] = ContextVar("corgi_read_deadline", default=math.inf)  # of the enclosing wait
 
 
@@ -69,6 +73,7 @@ class CorgiBackend(private.Backend):
         )
         self._read_ahead: dict[bytes, bytes | None] = {}
         self._last_key = b""  # of the task whose state was stored last
+        self._accepted_bytes = 0  # the largest result that the cluster has accepted; no larger one is deferred
         failures = conf.get("result_failure_expires")
         self._failure_expires = None if failures is None else self.prepare_expires(failures)
         self._chords_expire = getattr(self, "chord_expires", self.expires)
@@ -83,6 +88,23 @@ class CorgiBackend(private.Backend):
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
+
+    def mark_as_done(self, task_id: str, result: Any, request: Any = None, *arguments: Any, **options: Any) -> Any:
+        """Store a success, or leave that to the worker; see `deferred`."""
+        run = deferred.deferrable_run(task_id, request) if private.is_called_by_tracer() else None
+        with _deferring.set(run):
+            return super().mark_as_done(task_id, result, request, *arguments, **options)
+
+    def may_defer_to(self, client: jobs.ProcessClient) -> bool:
+        """Return whether a worker's client can store this backend's results as the backend would."""
+        return type(self) is CorgiBackend and self.max_retries == math.inf and self._cluster.client is client
+
+    def result_of(self, task: Received[bytes], key: bytes, value: bytes) -> Result:
+        """Return a deferred success in the form that `PendingResults` takes."""
+        return Result(task, self._results(ResultNotStored), key, value, is_final=self._is_success)
+
+    def _is_success(self, stored: bytes) -> bool:
+        return bool(self.decode_result(stored)["status"] == states.SUCCESS)
 
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
@@ -153,15 +175,21 @@ class CorgiBackend(private.Backend):
         if key != _key_being_stored.get():  # a group
             self.set(key, value)
             return
+        value = _bytes(value)
         results = self._results(ResultNotStored)
         expires_s = self._failure_expires if state == states.FAILURE else None
         is_first_state = key != self._last_key
         self._last_key = key
+        if (run := _deferring.get()) is not None and is_first_state and len(value) <= self._accepted_bytes:
+            run.unstored = key, value
+            return
         add = (
             results.add_new if state == states.SUCCESS and is_first_state else partial(results.add, expires_s=expires_s)
         )
-        stored = self._write(lambda mq: add(mq, key, _bytes(value)))
-        if stored is not None and self.decode_result(stored)["status"] != states.SUCCESS:
+        stored = self._write(lambda mq: add(mq, key, value))
+        if stored is None:
+            self._accepted_bytes = min(max(self._accepted_bytes, len(value)), VALUE_BYTES_MAX)
+        elif not self._is_success(stored):
             self.set(key, value, expires_s)
 
     def delete(self, key: bytes) -> None:
@@ -382,8 +410,13 @@ class CorgiBackend(private.Backend):
         client.connection.serves_tasks |= self._serves_worker()
         wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)
 
+        pending = PendingResults.of(client)
+        earlier = pending.unstored()
+
         async def call() -> T:
-            return await function(await reachable(client, wait_s))
+            mq = await reachable(client, wait_s)
+            await pending.until_stored(earlier, wait_s)
+            return await function(mq)
 
         if limit.progress is None:  # otherwise the deadline of a wait applies
             limit = request_limit(wait_s, limit)

@@ -31,7 +31,8 @@ from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
 from corgi.contrib.celery.sources import PREFETCH_MAX, Arrival, Broadcasts, Mailbox, Queues, Source, Waker
-from corgi.contrib.jobs import lifecycle
+from corgi.contrib.jobs import lifecycle, process_client
+from corgi.contrib.jobs.pending_results import PendingResults
 from corgi.contrib.jobs.settlements import BUSY_LINGER_S, LINGER_S, Settlements
 from corgi.contrib.jobs.starts import Start
 from corgi.contrib.private import celery as private
@@ -198,6 +199,11 @@ class Channel(StdChannel):  # type: ignore[misc]
     def topics(self) -> list[str]:
         """The topics of the durable queues that have consumers."""
         return list(self._by_topic)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it holds several tasks."""
+        return len(self._unsettled) > 1 or bool(self._queues and self._queues.buffer)
 
     # Declarations
 
@@ -564,6 +570,8 @@ class Channel(StdChannel):  # type: ignore[misc]
         for tag, message in reversed(list(self._unsettled.items())):
             if message.arrival.lease is None:
                 self.basic_reject(tag, requeue=True)
+        if self._queues is not None:
+            self._await_results()
         self._flush()
         self._post(self._owner.broker.starts.acknowledge_all)
         sources = {self._queues, self._polled, *[consumer.source for consumer in self._consumers.values()]}
@@ -572,6 +580,11 @@ class Channel(StdChannel):  # type: ignore[misc]
                 source.unwatch(self._owner.waker)
         if others := [source for source in sources if source is not None and not isinstance(source, Mailbox)]:
             self._close(*others)
+
+    def _await_results(self) -> None:
+        """Wait for the results of finished tasks. Those that an outage holds back for longer run again."""
+        with suppress(CorgiError):
+            PendingResults.of(self._owner.broker.client).wait(limit=limits.at_most(process_client.CLOSE_S))
 
     def _close(self, *sources: Source) -> None:
         """Close sources within one time limit. After an error, their messages return when the session ends."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from corgi.contrib.celery import deferred
 from corgi.contrib.celery.transport import Transport
 from corgi.contrib.jobs.contexts import run_in_copy
 from corgi.contrib.private import celery as private
@@ -11,7 +12,11 @@ from corgi.contrib.private import celery as private
 
 def isolate(task: Any) -> None:
     """Have each run of a task in this process, with its signals, start from a copy of its thread's context."""
-    private.wrap_tracer(task, run_in_copy)
+    private.wrap_tracer(task, _trace)
+
+
+def _trace(task: Any, tracer: Any, *arguments: Any) -> Any:
+    return run_in_copy(deferred.trace, task, tracer, *arguments)
 
 
 def isolate_all(app: Any) -> None:

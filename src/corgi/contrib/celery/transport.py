@@ -17,10 +17,11 @@ from corgi import CorgiError, __version__
 from corgi.contrib.celery.broker import Broker, broker_of
 from corgi.contrib.celery.channel import EXCHANGE_TYPES, Channel
 from corgi.contrib.celery.errors import ClusterUnavailable, translated
-from corgi.contrib.celery.outages import History, command_timeout_s, connecting_limit, is_in_task, patience_s
+from corgi.contrib.celery.outages import History, attempt_s, command_timeout_s, connecting_limit, is_in_task, patience_s
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.settings import Cluster, masked, without_secrets
 from corgi.contrib.celery.sources import Waker
+from corgi.contrib.jobs.pending_results import PendingResults
 from corgi.contrib.private import celery as private
 
 DRIVER = "corgi"
@@ -119,6 +120,10 @@ class Transport(base.Transport):  # type: ignore[misc]
         if message.route[0].endswith(".pidbox"):
             timeout_s = timeout_s or command_timeout_s()
         try:
+            pending = PendingResults.of(broker.client)
+            if (earlier := pending.unstored()) and is_in_task():  # the new task may read their results
+                wait_s = attempt_s(broker.cluster.publish_timeout_s)
+                broker.client.wait_for(lambda: pending.until_stored(earlier, wait_s))
             broker.publish(message, self._history, timeout_s)
         except CorgiError as error:
             if self._history != broker.history:

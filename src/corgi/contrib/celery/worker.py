@@ -17,6 +17,8 @@ from typing import Any
 import kombu.message
 from billiard.einfo import ExceptionInfo
 from celery import signals
+from celery.concurrency.prefork import TaskPool as PreforkPool
+from celery.concurrency.solo import TaskPool as SoloPool
 from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
@@ -24,14 +26,17 @@ from celery.worker.consumer import Gossip, Mingle
 from celery.worker.control import Panel
 from kombu.exceptions import KombuError
 
-from corgi import Corgi
+from corgi import Corgi, CorgiError
 from corgi._internal import Reason, allows_attempt
-from corgi.contrib.celery import contexts, etas, prefetched, records
+from corgi.contrib.celery import bodies, contexts, deferred, etas, prefetched, records
+from corgi.contrib.celery.backend import CorgiBackend
 from corgi.contrib.celery.broker import JOB_FIELD
 from corgi.contrib.celery.channel import Message, delivering
+from corgi.contrib.celery.errors import ResultNotStored
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.transport import DRIVER, Transport
 from corgi.contrib.jobs import lifecycle
+from corgi.contrib.jobs.pending_results import PendingResults
 from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
@@ -103,6 +108,7 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
             _give_up(request, "the worker that had it died or lost its connection")
             raise TaskRevokedError(request.id)
         request.corgi_green = pool.is_green
+        deferred.mark(request.request_dict, may_defer=_may_defer_result(request, pool))
         return base.execute_using_pool(request, pool, **options)
 
     def on_accepted(request: Any, *arguments: Any) -> Any:
@@ -119,6 +125,7 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
             return request.on_failure(outcome)
         if outcome[0]:  # a failure continues in `on_failure`
             return base.on_success(request, outcome, **options)
+        _store_deferred(request, outcome[1])
         request.message.finish()
         handled = base.on_success(request, outcome, **options)
         request.message.discard_body()
@@ -139,6 +146,36 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
         base, lambda request, abandoned: request.message.finish(abandoned=abandoned), _revoked
     )
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
+
+
+def _may_defer_result(request: Any, pool: Any) -> bool:
+    """Return whether a task's result may wait for a batch, as far as the worker's main process can tell."""
+    message, task, events = request.message, request.task, request.eventer
+    lease, client = message.arrival.lease, message.source.broker.client
+    if not (task.acks_late and message.channel.is_busy) or client.green or message.arrival.redelivered:
+        return False
+    if lease.key is not None or lease.header(bodies.HEADER) is not None:
+        return False
+    if events and events.enabled and (not events.groups or "task" in events.groups):  # a monitor may read the result
+        return False
+    if not (isinstance(pool, SoloPool | ThreadPool) or (isinstance(pool, PreforkPool) and pool.num_processes > 1)):
+        return False  # a single child runs its tasks in order, but cannot wait for its parent's pending results
+    return isinstance(task.backend, CorgiBackend) and task.backend.may_defer_to(client)
+
+
+def _store_deferred(request: Any, text: object) -> None:
+    """If a task's result was deferred, take over its acknowledgement from Celery, and send that after the write."""
+    if not isinstance(text, deferred.Unstored):
+        return
+    message = request.message
+    request.acknowledged = True
+    message.channel.forget(message)
+    result = request.task.backend.result_of(message.arrival.lease, *text.result)
+    PendingResults.of(message.source.broker.client).add(result, partial(_fail_refused, request))
+
+
+def _fail_refused(request: Any, error: Exception) -> None:
+    _fail(request, ResultNotStored.of(error) if isinstance(error, CorgiError) else error)
 
 
 def _revoked_on_arrival(request: Any, expired: bool, **_: Any) -> None:
@@ -210,14 +247,20 @@ def _settle(request: Any, error: BaseException, traceback: str, *, held: bool, r
 
 
 def _give_up(request: Any, cause: str) -> None:
-    """Fail a task that has no attempts left, as if it had raised, and then move it to the dead letters."""
+    """Fail a task that has no attempts left."""
+    state.task_ready(request)
+    attempts = request.message.channel.options.attempts
+    _fail(request, WorkerLostError(f"gave up after {attempts} attempts; the last time, {cause}"))
+
+
+def _fail(request: Any, error: Exception) -> None:
+    """Fail a task as if it had raised this error, and then move it to the dead letters."""
     message = request.message
     try:
-        raise WorkerLostError(f"gave up after {message.channel.options.attempts} attempts; the last time, {cause}")
-    except WorkerLostError as raised:
-        error, info = raised, ExceptionInfo()
+        raise error
+    except type(error):
+        info = ExceptionInfo()
     logger.error("Task %s[%s] is dead-lettered: %s", request.name, request.id, error)
-    state.task_ready(request)
     request.acknowledged = True
     try:
         request.task.backend.mark_as_failure(

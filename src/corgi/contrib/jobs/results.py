@@ -21,6 +21,7 @@ from corgi.contrib.jobs.workers import current_task
 logger = logging.getLogger("corgi.jobs")
 EXPIRES_AT = "expires-at"  # the header with a value's expiry time, in milliseconds since 1970
 NO_LIMIT = -1
+Items = Sequence[tuple[bytes, bytes]]
 
 
 class ResultStore:
@@ -49,11 +50,15 @@ class ResultStore:
         )
         return receipt.offset
 
-    async def put_many(self, mq: Corgi, items: Sequence[tuple[str, bytes]], *, expires_s: float) -> set[int]:
+    async def put_many(self, mq: Corgi, items: Items, *, expires_s: float | None) -> set[int]:
         """Store keys and values durably. Return the indexes of the items that have failed, or are in doubt."""
         headers = tuple(await self.headers_for(mq, expires_s) or ())
-        messages = [Message(key=key.encode(), value=value, headers=headers) for key, value in items]
+        messages = [Message(key=key, value=value, headers=headers) for key, value in items]
         return set((await mq.publish_many(self.topic, messages, return_errors=True)).errors)
+
+    async def put_many_new(self, mq: Corgi, items: Items, *, expires_s: float | None) -> set[int]:
+        """Like `put_many`, but an item also fails if its key may have a value. The values must be final."""
+        return await publish_first(mq.topics, self.topic, items, await self.headers_for(mq, expires_s) or ())
 
     async def add(self, mq: Corgi, key: str | bytes, value: bytes, *, expires_s: float | None = None) -> bytes | None:
         """Like `put`, unless the key has a value; then return that. The read and the write are not atomic."""
@@ -67,9 +72,8 @@ class ResultStore:
 
         If this raises, the value may still be stored after a later one. So it must be a value that is final.
         """
-        headers = await self.headers_for(mq, None)
-        is_stored = await publish_first(mq.topics, self.topic, key, value, headers or ())
-        return None if is_stored else await self.add(mq, key, value)
+        has_failed = await self.put_many_new(mq, [(key, value)], expires_s=None)
+        return await self.add(mq, key, value) if has_failed else None
 
     async def headers_for(self, mq: Corgi, expires_s: float | None) -> list[tuple[str, bytes]] | None:
         """Return the headers of a new value, once the topic keeps values for that long."""

@@ -29,6 +29,7 @@ RETRY = ("celery.app.task", "retry")
 RETRY_WORKER_LOST = ("celery.worker.request", "_retry_worker_lost")
 PUBLISH = ("kombu.messaging", "_publish")
 BROADCAST = ("kombu.pidbox", "_broadcast")
+TRACER = ("celery.app.trace", "trace_task")
 MINGLE = ("celery.worker.consumer.mingle", "send_hello")
 
 
@@ -107,6 +108,14 @@ def _frame_of(function: tuple[str, str]) -> FrameType | None:
     return frame
 
 
+def is_called_by_tracer() -> bool:
+    """Return whether Celery's tracer itself has called the caller, as opposed to a task's code."""
+    frame = inspect.currentframe()
+    for _ in range(2):
+        frame = frame and frame.f_back
+    return frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) == TRACER
+
+
 def warn_if_eager(backend: Backend) -> None:
     """Give Celery's warning that `task_always_eager` stores no results."""
     backend._ensure_not_eager()
@@ -166,10 +175,10 @@ def check_worker(consumer: Any) -> None:
 
 
 def wrap_tracer(task: Any, wrapper: Callable[..., Any]) -> None:
-    """Have a task's runs call `wrapper` with Celery's tracer and its arguments. Celery may replace that tracer."""
+    """Have a task's runs call `wrapper` with the task, its tracer and the arguments. Celery may replace the tracer."""
     tracer = task.__trace__
     if tracer is not None and getattr(tracer, "func", None) is not wrapper:
-        task.__trace__ = partial(wrapper, tracer)
+        task.__trace__ = partial(wrapper, task, tracer)
 
 
 def has_full_prefetch(consumer: Any) -> bool:
