@@ -35,6 +35,11 @@ def case(size: int) -> Callable[[Case], Case]:
     return register
 
 
+def is_outer(frame: str) -> bool:
+    """Return whether nearly every stack of a process has this frame."""
+    return any(part in frame for part in ("corgi/__main__", "corgi/cli/main", "corgi/cli/server", "corgi/server/run."))
+
+
 def peak_mib(pid: int) -> int:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.split("VmHWM:")[1].split()[0]) // 1024
@@ -120,10 +125,10 @@ class Bench:
                 stack, count = line.rsplit(" ", 1)
                 total += int(count)
                 own[stack.split(";")[-1]] += int(count)
-                within.update(dict.fromkeys([one for one in stack.split(";") if "corgi/" in one], int(count)))
+                within.update(dict.fromkeys([one for one in stack.split(";") if "corgi/" in one and not is_outer(one)], int(count)))
             if total >= 20:
                 print(f"{name}: {role}, {total} samples", file=sys.stderr)
-                for title, counts, most in (("own", own, 6), ("within", within, 16)):
+                for title, counts, most in (("own", own, 6), ("within", within, 30)):
                     for frame, count in counts.most_common(most):
                         print(f"  {title:6} {count / total:4.0%} {frame}", file=sys.stderr)
 

@@ -27,6 +27,7 @@ async def sdk_messages(b: Bench, mq: corgi.Corgi, n: int) -> None:
     await mq.publish_many("keyed", [(str(i), SMALL) for i in range(n)])
     with b.row("sdk run, a key each", n):
         await mq.run(nothing, "keyed", until_idle=True, start="earliest", **WORKERS)
+    await mq.run(nothing, "later", until_idle=True, **WORKERS)
     with b.row("sdk publish, delay", n):
         await each(n, lambda i: mq.publish("later", SMALL, delay="1h"))
     await b.call("sdk timers.page", lambda: mq.timers.page("later"))
