@@ -23,7 +23,14 @@ async def order(number: int, ctx: corgi.Context) -> int:
 COMMAND = """
 from corgi.cli.main import main
 
-assert main(["topic", "list", "--output", "json", "--cluster", sys.argv[1]]) == 0
+sys.argv[1:] = ["topic", "list", "--cluster", sys.argv[1]]
+assert main() == 0
+
+import gc
+from corgi.wire import client_session
+
+assert gc.isenabled()
+assert len(client_session._REPLIES._decoders) <= 10
 """
 
 
@@ -45,5 +52,5 @@ def test_defining_an_app_loads_no_client():
 
 def test_listing_topics_loads_no_consumer(servers):
     loaded = loaded_by(COMMAND, servers)
-    assert not loaded & {"corgi.client.consume.handlers.runner", "corgi.wire.session"}
+    assert not loaded & {"corgi.client.consume.handlers.runner", "corgi.wire.session", "rich"}
     assert ours(loaded) <= 260

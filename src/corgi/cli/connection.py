@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -64,6 +65,9 @@ async def connected_to(endpoint: Endpoint, **options: Any) -> AsyncIterator[Corg
 
     settings = ClientOptions(connect_timeout_s=CONNECT_S, patient=False, **options)
     async with Connecting(settings, endpoint) as mq:
+        if not gc.isenabled():  # see `main._shorten_start`
+            gc.freeze()
+            gc.enable()
         try:
             yield mq
         except CorgiError as error:

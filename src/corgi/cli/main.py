@@ -98,6 +98,10 @@ _GROUPS = (
     "mirror",
     "bench",
 )
+# Client commands that decode in one thread, and run none of the user's code.
+_PLAIN_CLIENTS = frozenset(
+    {*_BY_TASK["Publish and read"], *_BY_TASK["Manage jobs and consumers"], "user", "token", "status", "node"} - {"app"}
+)
 YOUNG_OBJECTS = 20_000  # allocations between garbage collections; the default of 700 slows imports by a fifth
 STDIN = "/dev/stdin"
 _COMMON = ("-o", "--output", "-c", "--cluster")
@@ -126,10 +130,9 @@ Connection options of every client command (default: the `corgi dev` cluster):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. Without ``arguments``, it is the main routine of the process."""
-    if arguments is None:
-        gc.set_threshold(YOUNG_OBJECTS)
-        atexit.register(gc.freeze)  # the final collection would only scan modules
     early, words = _command_first(list(sys.argv[1:] if arguments is None else arguments))
+    if arguments is None:
+        _shorten_start(words[0] if words else "")
     _prepare_streams()
     try:
         code = _run(words, early)
@@ -166,6 +169,17 @@ def build(first: str = "") -> App:
         else:
             app.command(path, name=name, help=summary)
     return app
+
+
+def _shorten_start(command: str) -> None:
+    """Change the settings of a process that runs only this command."""
+    gc.set_threshold(YOUNG_OBJECTS)
+    atexit.register(gc.freeze)  # the final collection would only scan modules
+    if command in _PLAIN_CLIENTS:
+        gc.disable()  # until it has connected: imports leave no garbage
+        from corgi.wire.codec import Codec
+
+        Codec.is_lazy = True
 
 
 def _command_first(words: list[str]) -> tuple[list[str], list[str]]:

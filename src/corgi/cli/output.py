@@ -1,17 +1,20 @@
 """Command output on stdout, as tables or JSON.
 
-Colour is disabled when stdout is not a terminal. rich is imported lazily, so JSON output does not pay for it.
+Colour is disabled when stdout is not a terminal. rich is imported only for a table that must be wrapped.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Literal
+lazy from shutil import get_terminal_size
 
 from cyclopts import Parameter
+lazy from rich.cells import cell_len
 
 from corgi.cli.terminal import printable, say
 
@@ -50,31 +53,43 @@ def print_value(output: str, document: object, value: object) -> None:
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:
     """Print a table. Columns whose name starts with ">" are right-aligned."""
+    cells = [[printable(str(cell)) for cell in row] for row in rows]
+    if all(len(row) == len(columns) and "\n" not in "".join(row) for row in cells):
+        header, *lines = _padded(columns, cells)
+        if len(cells) > LAID_OUT_ROWS_MAX or max(map(_width, (title, header, *lines))) <= _line_width():
+            bold = "\x1b[1m{}\x1b[0m" if _shows_styles() else "{}"
+            print(*(bold.format(text) for text in ((title, header) if title else (header,))), sep="\n")
+            print("".join(f"{line}\n" for line in lines), end="", flush=True)
+            return
     from rich.text import Text
 
     console = stdout_console()
     if title:
         console.print(Text(title, style="bold"))
-    cells = [[printable(str(cell)) for cell in row] for row in rows]
-    if len(cells) <= LAID_OUT_ROWS_MAX or any(len(row) != len(columns) or "\n" in "".join(row) for row in cells):
-        console.print(_table(columns, cells))
-        return
-    header, *lines = _padded(columns, cells)
-    console.print(Text(header, style="bold"), soft_wrap=True)
-    print("\n".join(lines), flush=True)
+    console.print(_table(columns, cells))
 
 
 def _padded(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the header and the rows as lines with aligned columns."""
-    from rich.cells import cell_len
-
     padded = []
     for column, *cells in zip(columns, *rows, strict=True):
         texts = [column.lstrip(">"), *cells]
-        widths = [len(text) if text.isascii() else cell_len(text) for text in texts]
+        widths = list(map(_width, texts))
         widest, pad = max(widths), str.rjust if column.startswith(">") else str.ljust
         padded.append([pad(text, widest + len(text) - width) for text, width in zip(texts, widths, strict=True)])
     return ["  ".join(line).rstrip() for line in zip(*padded, strict=True)]
+
+
+def _width(text: str) -> int:
+    return len(text) if text.isascii() else cell_len(text)
+
+
+def _line_width() -> int:
+    return get_terminal_size().columns if sys.stdout.isatty() else WIDTH_WHEN_PIPED
+
+
+def _shows_styles() -> bool:
+    return sys.stdout.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "unknown")
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Generic, TypeVar
+from typing import ClassVar, Generic, TypeVar
 
 import msgspec
 
@@ -14,12 +14,19 @@ M = TypeVar("M", bound=msgspec.Struct)
 
 
 class Codec(Generic[M]):
-    """Decodes the headers of the given frame types. msgspec checks counts against the length before allocating."""
+    """Decodes the headers of the given frame types. msgspec checks counts against the length before allocating.
 
-    __slots__ = ("_decoders",)
+    Attributes:
+        is_lazy: Whether later codecs compile each decoder at its first use. That is safe only in a process that
+            decodes in one thread; see ``client/decoding``.
+    """
+
+    __slots__ = ("_decoders", "_types")
+    is_lazy: ClassVar[bool] = False
 
     def __init__(self, types: Mapping[int, type[M]]) -> None:
-        self._decoders = {number: msgspec.msgpack.Decoder(message) for number, message in types.items()}
+        self._types = dict(types)
+        self._decoders = {} if self.is_lazy else {number: msgspec.msgpack.Decoder(one) for number, one in types.items()}
 
     def decode(self, frame: Frame) -> M:
         """Decode a frame's message.
@@ -27,6 +34,8 @@ class Codec(Generic[M]):
         Raises CorgiError "unsupported-version" for an unknown type, or "malformed-frame" for an invalid header.
         """
         decoder = self._decoders.get(frame.type)
+        if decoder is None and frame.type in self._types:
+            decoder = self._decoders[frame.type] = msgspec.msgpack.Decoder(self._types[frame.type])
         if decoder is None:
             if frame.type == EXTENDED and (kind := int.from_bytes(frame.header[:EXTENDED_BYTES])) > SHORT_TYPE_MAX:
                 return self.decode(Frame(kind, frame.correlation, frame.header[EXTENDED_BYTES:], frame.payload))
