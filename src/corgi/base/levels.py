@@ -136,7 +136,7 @@ WAITING_JOBS = Level(11)  # a node can query another for the waiting jobs of a c
 BATCH_DIGESTS = Level(11)  # a producer's batch is a duplicate only if a digest of its records agrees too
 CHECKED_TOMBSTONES = Level(11)  # compaction keeps a tombstone while another partition holds its key
 RELAYED_READS = Level(11)  # a node reads a Paxos group that it does not host, for a Kafka client
-GATHERED_ENTRIES = Level(11)  # a command can have a deduplication entry for each record of its batch
+GATHERED_ENTRIES = Level(11)  # concurrent publishes share a batch, and a command can have several entries
 KEY_LIMITS = Level(11)  # a key can have limits of its own
 STARTED_GROUPS = Level(11)  # nodes query which consumer groups have started a topic
 

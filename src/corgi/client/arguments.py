@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Any, Literal
 
 from corgi.base.errors import CorgiError
@@ -18,6 +19,8 @@ lazy from corgi.base.job_results import IDENTITY, without_identity
 lazy from corgi.client.core.names import name_error
 lazy from corgi.client.core.options import ACKS
 lazy from corgi.client.core.subscriber import Start
+
+DURATIONS_CACHED = 64  # texts, which an application repeats in every call
 
 Duration = timedelta | float | str
 Time = datetime | int
@@ -56,6 +59,7 @@ def seconds(duration: Duration, name: str = "the duration", *, zero: bool = Fals
     return float(value)
 
 
+@lru_cache(maxsize=DURATIONS_CACHED)
 def seconds_in(text: str, name: str) -> float:
     """Parse text such as "1h30m" to seconds, without a range check."""
     plain = text.replace(" ", "")

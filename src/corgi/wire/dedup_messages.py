@@ -1,4 +1,7 @@
-"""The requests that publish a message unless its deduplication ID or timer name is in use, and that free an ID."""
+"""The requests that publish a message unless its deduplication ID or timer name is in use, and that free an ID.
+
+Concurrent publishes of these kinds, and concurrent delayed ones, share a request.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.wire.delay_bounds import DUE_MS_MAX
+from corgi.wire.delay_messages import PublishLater
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range
 
@@ -16,6 +20,7 @@ WINDOW_MS_MAX = 30 * 86_400_000
 TOKEN_BYTES = 12
 GROUPS_MAX = 1_000
 GATHERED_MAX = 256  # publishes in one request, which a node handles in one event loop iteration
+GATHERED_BYTES = 128 * 1024  # they are stored as one batch
 
 
 class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
@@ -102,13 +107,8 @@ class PublishEach(WireRequest, frozen=True, array_like=True, gc=False):
     repeat_until_ms: int = 0
 
     def check(self) -> None:
-        check_partition(self.topic, self.partition)
-        check_range("the number of items", len(self.items), 1, GATHERED_MAX)
-        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        _check_items(self)
         for item in self.items:
-            item.check()
-            if item.topic != self.topic or item.partition != self.partition:
-                raise CorgiError("invalid-argument", "every item must name the request's partition")
             if item.is_delayed != self.items[0].is_delayed:
                 raise CorgiError("invalid-argument", "either all items must be delayed, or none")
             if item.timer_name or item.settled_for is not None:
@@ -125,6 +125,35 @@ class PublishEachReply(WireMessage, frozen=True, array_like=True, gc=False):
     error: int
     message: str = ""
     results: tuple[PublishOnceReply | None, ...] = ()
+
+
+class PublishEachLater(WireRequest, frozen=True, array_like=True, gc=False):
+    """Like PublishEach, for timers. An item's ``after`` may name an earlier item. Its result has only ``due_ms``."""
+
+    TYPE: ClassVar[int] = 357
+    REPLY_TYPE: ClassVar[int] = PublishEachReply.TYPE
+    topic: TopicId
+    partition: int
+    items: tuple[PublishLater, ...]
+    timeout_ms: int = 10_000
+    repeat_until_ms: int = 0
+
+    def check(self) -> None:
+        _check_items(self)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([item.length for item in self.items], payload)
+
+
+def _check_items(request: PublishEach | PublishEachLater) -> None:
+    check_partition(request.topic, request.partition)
+    check_range("the number of items", len(request.items), 1, GATHERED_MAX)
+    check_range("the length of the items", sum([item.length for item in request.items]), 0, GATHERED_BYTES)
+    check_range("timeout_ms", request.timeout_ms, 1, TIMEOUT_MS_MAX)
+    for item in request.items:
+        item.check()
+        if item.topic != request.topic or item.partition != request.partition:
+            raise CorgiError("invalid-argument", "every item must name the request's partition")
 
 
 class FreeDedupId(WireRequest, frozen=True, array_like=True, gc=False):

@@ -13,7 +13,14 @@ from corgi.wire.backup_messages import ResumeRestored
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.debounce_messages import SubmitDebounced
 from corgi.wire.declaration_messages import Declare
-from corgi.wire.dedup_messages import FreeDedupId, PublishEach, PublishEachReply, PublishOnce, PublishOnceReply
+from corgi.wire.dedup_messages import (
+    FreeDedupId,
+    PublishEach,
+    PublishEachLater,
+    PublishEachReply,
+    PublishOnce,
+    PublishOnceReply,
+)
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.filter_messages import SetFilter
 from corgi.wire.flow_messages import SendValue, SubmitChildren, UpdateFlows
@@ -60,8 +67,8 @@ from corgi.wire.transaction_messages import Atomic, EndTransaction, Prepare, Set
 from corgi.wire.user_messages import ChangeUsers, CopyUsers
 
 WRITES: frozenset[type] = frozenset({
-    Produce, Spool, PublishLater, PublishOnce, PublishEach, PublishTogether, PublishFirst, FreeDedupId, SubmitDebounced,
-    Atomic, Transact, EndTransaction, Prepare, Settle,
+    Produce, Spool, PublishLater, PublishOnce, PublishEach, PublishEachLater, PublishTogether, PublishFirst,
+    FreeDedupId, SubmitDebounced, Atomic, Transact, EndTransaction, Prepare, Settle,
     CancelTimer, FireTimers, ChangeSchedule,
     Commit, ResetGroup, DeleteGroup, SetFilter,
     SettleMessages, PurgeQueues, ControlQueues, LimitKey, Declare,

@@ -1,4 +1,4 @@
-"""Concurrent deduplicated publishes, and delayed or unique jobs, share requests and commands."""
+"""Concurrent deduplicated, delayed and unique publishes share requests and commands."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ import pytest
 from corgi import CorgiError
 from corgi.base import levels
 from corgi.base.job_headers import FOLLOW_UP
-from corgi.broker.delays import deduplication
+from corgi.broker.delays import deduplication, requests
 from corgi.client.publish.gathering import ALONE_MAX, Gatherer
 from corgi.client.publish.once import Once, publish_in_order
 from corgi.core.state import dedup
-from corgi.wire.dedup_messages import PublishEach, PublishOnce
+from corgi.wire.dedup_messages import PublishEach, PublishEachLater, PublishOnce
+from corgi.wire.delay_messages import PublishLater
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 MANY = 100
@@ -88,6 +89,109 @@ async def test_concurrent_jobs_of_a_key_keep_their_order(virtual_cluster, mq, op
     assert await values(mq) == list(range(MANY))
 
 
+@pytest.mark.parametrize("option", ["delay", "unique"])
+async def test_jobs_with_different_keys_share_a_request(virtual_cluster, mq, sent, option):
+    await mq.topics.create("t", kind="tasks")
+    await asyncio.gather(*[mq.submit("t", str(n), key=str(n), **{option: "1h"}) for n in range(MANY)])
+    assert (sent[PublishOnce], sent[PublishEach]) == (ALONE_MAX, 1)
+
+
+async def test_job_that_is_sent_again_stays_before_the_next_of_its_key(virtual_cluster, mq):
+    await mq.topics.create("t", kind="tasks")
+    await mq.submit("t", "-1", key="taken", unique="-1")
+    numbers = [*range(MANY // 2), -1, *range(MANY // 2, MANY)]  # the duplicate has the shared request refused
+    await asyncio.gather(
+        *[mq.submit("t", str(n), key=str(n % 40) if n >= 0 else "taken", unique=str(n)) for n in numbers]
+    )
+    stored = [n for n in await values(mq) if n >= 0]
+    assert sorted(stored, key=lambda n: n % 40) == sorted(range(MANY), key=lambda n: n % 40)
+
+
+async def test_job_waits_for_its_turn_only_until_its_own_timeout(virtual_cluster, mq):
+    await mq.topics.create("t", kind="tasks")
+    await mq.submit("t", "-1")
+    for node in virtual_cluster.nodes.up():
+        virtual_cluster.nodes.pause(node)
+    earlier = asyncio.gather(*[mq.submit("t", str(n), key=str(n), unique="u") for n in range(20)])
+    await asyncio.sleep(0.1)
+    with pytest.raises(CorgiError) as refusal:
+        await mq.submit("t", "20", key="19", unique="later", timeout=1)
+    assert (refusal.value.code, refusal.value.in_doubt) == ("timeout", False)
+    for node in virtual_cluster.nodes.members:
+        virtual_cluster.nodes.resume(node)
+    await earlier
+    assert sorted(await values(mq)) == list(range(-1, 20))
+
+
+def publish_later(mq, numbers, value=str, **options):
+    calls = [mq.publish("t", value(n), **{"delay": "20s", **options}) for n in numbers]
+    return asyncio.gather(*calls, return_exceptions=True)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_delayed_publishes_share_a_request(virtual_cluster, mq, sent, key):
+    await mq.topics.create("t")
+    timers = await publish_later(mq, range(MANY), key=key)
+    assert (sent[PublishLater], sent[PublishEachLater]) == (ALONE_MAX, 1)
+    assert {one.id: one.due for one in (await mq.timers.list("t")).next} == {one.id: one.due for one in timers}
+    await timers[50].cancel()
+    await asyncio.sleep(19)
+    assert await values(mq) == []
+    await asyncio.sleep(2)
+    assert await values(mq) == [n for n in range(MANY) if n != 50]
+
+
+async def test_large_delayed_messages_overtake_none_of_their_key(virtual_cluster, mq, sent):
+    await mq.topics.create("t")
+    await publish_later(mq, range(MANY), lambda n: str(n) + " " * 70_000 * (n % 20 == 19), key="k")
+    await asyncio.sleep(25)
+    assert await values(mq) == list(range(MANY))
+    assert sent[PublishLater] == ALONE_MAX + 5
+
+
+async def test_refused_delayed_message_fails_alone(virtual_cluster, mq):
+    await mq.topics.create("t", max_batch_bytes=20_000, cleanup="compact")
+    calls = [mq.publish("t", str(n), key=None if n == 50 else str(n), delay="1s") for n in range(60)]
+    error = (await asyncio.gather(*calls, return_exceptions=True))[50]
+    assert (error.code, error.in_doubt) == ("invalid-record", False)
+    await asyncio.sleep(2)
+    assert sorted(await values(mq)) == [n for n in range(60) if n != 50]
+
+
+@pytest.mark.parametrize("delay", ["1ms", "20s"])
+@pytest.mark.parametrize("after_s", [0.0002, 0.001, 0.003])
+async def test_failover_keeps_the_order_of_timers_and_stores_them_once(virtual_cluster, mq, after_s, delay):
+    await mq.topics.create("t")
+    leader = (await mq.topics.describe("t")).partitions[0].leader
+    await mq.publish("t", "-1")
+    publishing = publish_later(mq, range(300), key="k", delay=delay)
+    await asyncio.sleep(after_s)
+    virtual_cluster.nodes.kill(leader)
+    assert not [one for one in await publishing if isinstance(one, CorgiError)]
+    await asyncio.sleep(25)
+    assert await values(mq) == list(range(-1, 300))
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("delay", ["1ms", "20s"])
+async def test_repeated_request_reports_its_timers(virtual_cluster, mq, sent, monkeypatch, delay, is_full):
+    await mq.topics.create("t")
+    send, answers = Gatherer._send_shared, []
+
+    async def twice(gatherer, items, timeout_s):
+        answers.append(await send(gatherer, items, timeout_s))
+        await asyncio.sleep(1)
+        monkeypatch.setattr(requests, "has_capacity", lambda _: not is_full)
+        return await send(gatherer, items, timeout_s)
+
+    monkeypatch.setattr(Gatherer, "_send_shared", twice)
+    timers = await publish_later(mq, range(MANY), key="k", delay=delay)
+    assert (sent[PublishLater], sent[PublishEachLater]) == (ALONE_MAX, 2)
+    assert delay == "1ms" or [one.due for one in timers[ALONE_MAX:]] == [one.reply.due_ms for one in answers[0]]
+    await asyncio.sleep(25)
+    assert await values(mq) == list(range(MANY))
+
+
 async def test_follow_ups_share_no_request_with_new_messages(virtual_cluster, mq, sent):
     await mq.topics.create("t", kind="tasks", partitions=1)
     follows = [[FOLLOW_UP] * (n % 2) for n in range(MANY)]
@@ -126,11 +230,21 @@ async def test_shared_command_does_not_overfill_the_table(virtual_cluster, mq, m
     assert len(await values(mq)) == sum(not isinstance(one, CorgiError) for one in outcomes) == 40
 
 
+async def test_shared_commands_free_expired_ids(virtual_cluster, mq):
+    await mq.topics.create("t")
+    for first in (0, 500):
+        await asyncio.gather(*[mq.publish("t", b"", dedup_id=str(first + n), dedup_for="1s") for n in range(500)])
+        await asyncio.sleep(0 if first else levels.remembered_ms(levels.NEWEST) / 1000 + 5)
+    node = virtual_cluster.nodes.process_of(1).node
+    assert sum(len(group.machine.dedup_ids) for group in node.groups) == 500
+
+
 async def test_nodes_of_an_earlier_level_get_single_requests(virtual_cluster, mq, sent, monkeypatch):
     await mq.topics.create("t")
     monkeypatch.setattr(levels, "GATHERED_ENTRIES", levels.NEWEST + 1)
     await publish_all(mq, range(MANY))
-    assert (sent[PublishOnce], sent[PublishEach]) == (MANY, 0)
+    await publish_later(mq, range(MANY))
+    assert (sent[PublishOnce], sent[PublishEach], sent[PublishLater], sent[PublishEachLater]) == (MANY, 0, MANY, 0)
 
 
 @pytest.mark.parametrize("after_s", [0.0002, 0.001, 0.003, 0.01])
@@ -183,7 +297,7 @@ async def test_one_of_the_timers_in_a_batch_can_be_cancelled(virtual_cluster, mq
 async def test_full_topic_still_reports_duplicates(virtual_cluster, mq, monkeypatch):
     await mq.topics.create("t")
     await publish_all(mq, range(MANY))
-    monkeypatch.setattr(deduplication, "_has_capacity", lambda _: False)
+    monkeypatch.setattr(deduplication, "has_capacity", lambda _: False)
     receipts = await publish_all(mq, range(MANY + 10))
     assert [receipt.duplicate for receipt in receipts] == [n < MANY for n in range(MANY + 10)]
 

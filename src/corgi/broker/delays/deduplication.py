@@ -6,17 +6,16 @@ from collections.abc import Awaitable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 
-from msgspec.structs import asdict
-
 from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, TopicId
-from corgi.base.job_results import token_of
+from corgi.base.job_results import TOKEN
 from corgi.base.origin_headers import UNIQUE
 from corgi.base.ports import ClientSession
-from corgi.base.records import RecordFields, encode_batch
+from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
@@ -31,7 +30,14 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
+from corgi.broker.service.validation import (
+    check_capacity,
+    check_not_mirrored,
+    check_plain_batch,
+    check_writable,
+    has_capacity,
+    split_items,
+)
 from corgi.broker.service.waits import submit, write
 from corgi.core.state.data_records import data_record
 from corgi.core.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
@@ -70,7 +76,7 @@ class Deduplication(Service):
         route = self._router.to_publish(message.topic, message.partition)
         check_plain_batch(payload)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
-        dedup_entry = self._entry(message, payload)
+        dedup_entry = self._entry(message, plain_messages(payload) if message.unique else ())
         now_ms, due_ms = self._host.wall_ms(), dedup_entry.due_ms
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         named, candidate = b"", None
@@ -94,9 +100,9 @@ class Deduplication(Service):
                 reply = self._after_refusal(route.group, message, dedup_entry, named, outcome)
                 self._host.driver.spawn(answer(client, correlation, reply, PublishOnceReply))
             elif not client.closed:
-                offset = outcome.appends[0].base_offset if due_ms < 0 else -1
-                published = Published(message.token, outcome.timestamp_ms, offset, due_ms)
-                client.reply(correlation, self._reply(message, named, published))
+                client.reply(
+                    correlation, _stored(dedup_entry, named, outcome.appends[0].base_offset, outcome.timestamp_ms)
+                )
 
         wait_s = timeout_s(message.timeout_ms)
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
@@ -111,7 +117,7 @@ class Deduplication(Service):
         route = self._router.to_publish(message.topic, message.partition)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         entries, append = self._merged(route, message, payload)
-        if not _has_capacity(route):
+        if not has_capacity(route):
             return self._known_results(route.group, message, entries)
         return self._store_each(route.group, message, entries, encode_data([append], (), [*map(data_record, entries)]))
 
@@ -121,20 +127,18 @@ class Deduplication(Service):
         """Check the items, and return their entries and one batch with their messages or timers. Raises CorgiError."""
         entries: list[DedupEntry] = []
         records: list[RecordFields] = []
-        end, now_ms = 0, self._host.wall_ms()
-        for item in message.items:
-            batch, end = payload[end : end + item.length], end + item.length
-            check_plain_batch(batch)
-            if len(messages := plain_messages(batch)) != 1:
-                raise CorgiError("invalid-argument", "every item must be one uncompressed message")
-            entries.append(entry := self._entry(item, batch))
-            if entry.due_ms < 0:
-                records.append((messages[0].key, messages[0].value, messages[0].headers, messages[0].timestamp))
+        now_ms, is_delayed = self._host.wall_ms(), message.items[0].is_delayed
+        batches = split_items(payload, [item.length for item in message.items])
+        for item, batch in zip(message.items, batches, strict=True):
+            messages = read_batch(batch, checked=True) if item.unique or not is_delayed else ()
+            entries.append(entry := self._entry(item, messages))
+            if not is_delayed:
+                records += [(one.key, one.value, one.headers, one.timestamp) for one in messages]
             else:
                 check_writable(route.due_at(entry.due_ms), batch, later=True)
                 records.append(timer_record(item.token, entry.due_ms, item.topic, item.partition, batch, now_ms))
         merged = encode_batch(records)
-        if message.items[0].is_delayed:
+        if is_delayed:
             return entries, (DELAY, int(route.group), merged)
         check_writable(route.due_at(-1), memoryview(merged))
         return entries, (message.topic, message.partition, merged)
@@ -148,10 +152,8 @@ class Deduplication(Service):
             return await self._known_results(group, message, entries)
         if outcome.error:
             raise error_from_number(outcome.error, outcome.detail)
-        results = []
-        for at, (item, entry) in enumerate(zip(message.items, entries, strict=True), outcome.appends[0].base_offset):
-            offset = at if entry.due_ms < 0 else -1
-            results.append(self._reply(item, b"", Published(item.token, outcome.timestamp_ms, offset, entry.due_ms)))
+        first, time_ms = outcome.appends[0].base_offset, outcome.timestamp_ms
+        results = [_stored(entry, b"", offset, time_ms) for offset, entry in enumerate(entries, first)]
         return PublishEachReply(OK, "", tuple(results))
 
     async def _known_results(
@@ -163,15 +165,15 @@ class Deduplication(Service):
         firsts = zip(message.items, found or [None] * len(entries), strict=True)
         return PublishEachReply(OK, "", tuple([first and self._reply(item, b"", first) for item, first in firsts]))
 
-    def _entry(self, message: PublishOnce, batch: memoryview) -> DedupEntry:
-        """Return the entry of a publish, whose batch has been verified. Raises CorgiError."""
+    def _entry(self, message: PublishOnce, messages: Sequence[DecodedRecord]) -> DedupEntry:
+        """Return the entry of a publish. Only a unique job needs its ``messages``. Raises CorgiError."""
         due_ms = message.due_ms
         if due_ms < 0 <= message.delay_ms:
             due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms
-        entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
+        fields = _table_id(message), message.token, message.window_ms, due_ms, _portable_key(message)
         if message.settled_for is not None:
-            return self._retry_entry(message, entry)
-        return self._unique_entry(message, batch, entry) if message.unique else entry
+            return RetryEntry(*fields, message.topic, message.partition, message.settled_for)
+        return UniqueEntry(*fields, self._unique_name(message, messages)) if message.unique else DedupEntry(*fields)
 
     async def _beside_earlier(
         self, route: PartitionRoute, message: PublishOnce, entry: DedupEntry, named: bytes, batch: bytes, body: bytes
@@ -186,19 +188,14 @@ class Deduplication(Service):
         outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
         if outcome.error:
             return await self._after_refusal(group, message, entry, named, outcome)
-        return self._reply(message, named, Published(message.token, outcome.timestamp_ms, -1, entry.due_ms))
+        return _stored(entry, named, -1, outcome.timestamp_ms)
 
-    def _retry_entry(self, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
-        return RetryEntry(
-            **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for or ()
-        )
-
-    def _unique_entry(self, message: PublishOnce, batch: memoryview, entry: DedupEntry) -> UniqueEntry:
+    def _unique_name(self, message: PublishOnce, messages: Sequence[DecodedRecord]) -> bytes:
         if not self._host.meta.topics.by_id[message.topic].settings.results_group:
             raise CorgiError("invalid-argument", "unique needs a topic that was created with results")
-        match plain_messages(batch):
-            case [job] if dict(job.headers).get(UNIQUE) and token_of(job.headers) == message.token.hex().encode():
-                return UniqueEntry(**asdict(entry), name=name_key(message.topic, message.partition, job))
+        headers = dict(messages[0].headers) if len(messages) == 1 else {}
+        if headers.get(UNIQUE) and headers.get(TOKEN) == message.token.hex().encode():
+            return name_key(message.topic, message.partition, messages[0])
         raise CorgiError("invalid-argument", "unique needs one uncompressed job, with its name and the request's token")
 
     async def _after_refusal(
@@ -260,13 +257,11 @@ class Deduplication(Service):
         return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.is_serving])}
 
 
-def _has_capacity(route: PartitionRoute) -> bool:
-    try:
-        if route.check_size is not None:
-            route.check_size()
-    except CorgiError:
-        return False
-    return True
+def _stored(entry: DedupEntry, named: bytes, offset: int, time_ms: int) -> PublishOnceReply:
+    """Return the result of a publish that has just been appended at this offset, as a message or as a timer."""
+    if entry.due_ms < 0:
+        return PublishOnceReply(OK, "", False, offset, time_ms, b"", -1, entry.token)
+    return PublishOnceReply(OK, "", False, -1, time_ms, public_id(named) or entry.token, entry.due_ms, entry.token)
 
 
 def _first_with(group: PaxosGroup, entry: DedupEntry) -> Published | None:

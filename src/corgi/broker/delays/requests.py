@@ -10,6 +10,7 @@ from itertools import islice
 
 import msgspec
 
+from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.end_notices import CANCELLED
@@ -24,6 +25,7 @@ from corgi.base.origin_headers import (
     timer_topic,
 )
 from corgi.base.ports import ClientSession
+from corgi.base.records import encode_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
@@ -37,21 +39,31 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.replies import answer
-from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
+from corgi.broker.service.validation import (
+    check_capacity,
+    check_not_mirrored,
+    check_plain_batch,
+    check_writable,
+    has_capacity,
+    split_items,
+)
+from corgi.broker.service.waits import submit
 from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import request_entry
 from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
 from corgi.core.state.outcomes import Outcome
 from corgi.core.state.timer_keys import key_of, keyed_holders, name_holders, own_id, public_id
 from corgi.core.state.timer_table import Timer, id_of
-from corgi.core.state.timers import encode_ended, encode_timer
+from corgi.core.state.timers import encode_ended, encode_timer, timer_record
 from corgi.wire import delay_messages as d
+from corgi.wire.dedup_messages import PublishEachLater, PublishEachReply, PublishOnceReply
 
 CANCELLED_PER_COMMAND = 1_000  # timers with one name
 _DUPLICATE = BY_CODE["duplicate"].number
 _DEDUP_IDS_FULL = BY_CODE["too-many-dedup-ids"].number
+_OF_SOME_TIMERS = (UNSETTLED, BY_CODE["out-of-order-sequence"].number, BY_CODE["overloaded"].number)
 
 
 class _AppendCallback:
@@ -87,17 +99,13 @@ class DelayRequests(Service):
     ) -> None:
         """Start a timer. Raises CorgiError if the request is refused before anything is proposed."""
         check_plain_batch(payload)
-        if is_named(message.id):
-            raise CorgiError("invalid-argument", "this timer id is reserved for named timers")
+        _check_unnamed(message)
         place = self._router.to_publish(message.topic, message.partition)
         now_ms = self._host.wall_ms()
         check_repeatable(self._host, place.group, message.repeat_until_ms)
-        due_ms = message.due_ms if message.due_ms >= 0 else required(self._host.timekeeper.date_ms()) + message.delay_ms
-        check_writable(place.due_at(due_ms), payload, later=True)
+        due_ms = self._checked_due_ms(place, message, payload)
         if place.check_size is not None and not self._knows_timer(place.group, message.id):
             check_capacity(place, payload)
-        if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
-            due_ms = message.not_before_ms
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, message.after)
 
         def applied(error: int, detail: str) -> None:  # a hot path, so only a failure starts a coroutine
@@ -108,6 +116,57 @@ class DelayRequests(Service):
                 client.reply(correlation, d.PublishLaterReply(OK, "", due_ms))
 
         self._write(place.group, batch, timeout_s(message.timeout_ms), applied)
+
+    @handles(PublishEachLater, permission=on_topic(Operation.WRITE), messaging=True)
+    def publish_each_later(
+        self, client: ClientSession, message: PublishEachLater, payload: memoryview
+    ) -> Awaitable[PublishEachReply]:
+        """Start timers with one batch. Raises CorgiError if the request is refused before anything is proposed."""
+        if self._host.meta.level < levels.GATHERED_ENTRIES:
+            raise levels.not_active("gathered publishes", levels.GATHERED_ENTRIES)
+        place = self._router.to_publish(message.topic, message.partition)
+        check_repeatable(self._host, place.group, message.repeat_until_ms)
+        now_ms = self._host.wall_ms()
+        due: dict[bytes, int] = {}
+        records = []
+        batches = split_items(payload, [item.length for item in message.items])
+        for item, batch in zip(message.items, batches, strict=True):
+            _check_unnamed(item)
+            due_ms = self._checked_due_ms(place, item, batch)
+            follows = item.after in due and due[item.after] <= due_ms  # the batch is stored whole or not at all
+            after = b"" if follows else item.after
+            records.append(timer_record(item.id, due_ms, item.topic, item.partition, batch, now_ms, after))
+            due[item.id] = due_ms
+        if not has_capacity(place):
+            return self._earlier_attempts(place.group, message, due)
+        return self._start_each(place.group, message, due, encode_batch(records))
+
+    async def _start_each(
+        self, group: GroupId, message: PublishEachLater, due: dict[bytes, int], batch: bytes
+    ) -> PublishEachReply:
+        body, wait_s = encode_append(DELAY, int(group), batch), timeout_s(message.timeout_ms)
+        outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        error = outcome.error or outcome.appends[0].error
+        if error in _OF_SOME_TIMERS:
+            return await self._earlier_attempts(group, message, due)
+        if error:
+            raise error_from_number(error, outcome.detail)
+        return _results(message, due)
+
+    async def _earlier_attempts(
+        self, group: GroupId, message: PublishEachLater, due: dict[bytes, int]
+    ) -> PublishEachReply:
+        """Answer a request that has stored nothing, with the timers that were started before."""
+        started = await self._queries.query_one(STARTED, group, due, timeout_s(message.timeout_ms))
+        return _results(message, started or {})
+
+    def _checked_due_ms(self, place: PartitionRoute, message: d.PublishLater, batch: memoryview) -> int:
+        """Return a timer's due time. Raises CorgiError if its partition would refuse the verified batch."""
+        due_ms = message.due_ms if message.due_ms >= 0 else required(self._host.timekeeper.date_ms()) + message.delay_ms
+        check_writable(place.due_at(due_ms), batch, later=True)
+        if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
+            return message.not_before_ms
+        return due_ms
 
     def _knows_timer(self, group: GroupId, id_: bytes) -> bool:
         """Return whether this node serves the Paxos group, and has stored an earlier attempt of the request."""
@@ -251,6 +310,16 @@ class DelayRequests(Service):
         return d.ListTimersReply(OK, "", total, tuple(first))
 
 
+def _check_unnamed(message: d.PublishLater) -> None:
+    if is_named(message.id):
+        raise CorgiError("invalid-argument", "this timer id is reserved for named timers")
+
+
+def _results(message: PublishEachLater, due: dict[bytes, int]) -> PublishEachReply:
+    results = [PublishOnceReply(OK, due_ms=due[item.id]) if item.id in due else None for item in message.items]
+    return PublishEachReply(OK, "", tuple(results))
+
+
 class TimerQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Query for the next ``limit`` timers of these topics (None: of all topics)."""
 
@@ -341,6 +410,14 @@ def _partitions_of(group: PaxosGroup, key: bytes) -> Iterable[int]:
     return group.machine.open_partitions.get(TopicId(timer_topic(key)), ())
 
 
+def _started(group: PaxosGroup, due: dict[bytes, int]) -> Iterator[dict[bytes, int] | None]:
+    """Yield one row, with the due times of those timers that were started. One that has ended keeps the given time."""
+    timers = group.machine.timers
+    pending = {id_: timer.due_ms for id_ in due if (timer := timers.by_id.get(id_)) is not None}
+    yield {id_: due_ms for id_, due_ms in due.items() if id_ in timers.history} | pending
+
+
+STARTED = QueryKind(67, dict[bytes, int], dict[bytes, int], _started)
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)
 TIMERS = QueryKind(8, TimerQuery, TimerPage, _timers)
 

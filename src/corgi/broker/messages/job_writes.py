@@ -20,7 +20,7 @@ from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
 from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name, without_key
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_controls
-from corgi.base.records import encode_batch, read_batch
+from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.messages import rules
 from corgi.broker.messages.mirrors import reply_to_write
@@ -87,7 +87,7 @@ class JobWrites(Service):
     def _timer_batch(self, group: PaxosGroup, entry: JobEntry) -> bytes:
         """Return the entry's timers as a batch for `__delay`, or no bytes if it has none."""
         topic, now_ms = TopicId(entry.topic), self._host.wall_ms()
-        records: dict[bytes, tuple[bytes, bytes | None, tuple[()], int]] = {}
+        records: dict[bytes, RecordFields] = {}
         for timer in [item for item in entry.items if isinstance(item, CopiedTimer)]:
             self._check_id(group, timer)
             id_ = new_key(topic, entry.partition, timer.id, group.level) if timer.named else timer.id

@@ -154,7 +154,7 @@ def divide(
     return appends
 
 
-_Timer = tuple[bytes, bytes, tuple[()], int]
+_Timer = tuple[bytes, bytes, tuple[Header, ...], int]
 
 
 def _timer_batches(

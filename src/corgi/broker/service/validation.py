@@ -5,7 +5,7 @@ A batch is decoded at most once, and not at all for a plain topic.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from math import inf
 
 from corgi.base.batch import ATTRIBUTE_CODEC, BatchHeader, check_batch, parse_header
@@ -32,6 +32,17 @@ def check_plain_batch(payload: memoryview) -> BatchHeader:
     if header.attributes & ~ATTRIBUTE_CODEC or header.producer_id >= 0:
         raise CorgiError("invalid-argument", "the batch must not have a producer id or be part of a transaction")
     return header
+
+
+def split_items(payload: memoryview, lengths: Iterable[int]) -> Iterator[memoryview]:
+    """Yield the verified batches of a request that concurrent publishes share. Raises CorgiError."""
+    end = 0
+    for length in lengths:
+        batch, end = payload[end : end + length], end + length
+        header = check_plain_batch(batch)
+        if header.attributes or header.record_count != 1:
+            raise CorgiError("invalid-argument", "every item must be one uncompressed message")
+        yield batch
 
 
 def check_not_mirrored(route: PartitionRoute) -> None:
@@ -93,6 +104,16 @@ def check_capacity(route: PartitionRoute, batch: memoryview) -> None:
     except CorgiError:
         if not is_needed_to_shrink(batch, compacted=route.keyed, queues=route.queues is not None):
             raise
+
+
+def has_capacity(route: PartitionRoute) -> bool:
+    """Return whether the topic accepts any message."""
+    try:
+        if route.check_size is not None:
+            route.check_size()
+    except CorgiError:
+        return False
+    return True
 
 
 def is_resend(group: PaxosGroup, topic: TopicId, partition: int, batch: memoryview) -> bool:

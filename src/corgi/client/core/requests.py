@@ -31,7 +31,7 @@ from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.debounce_messages import SubmitDebounced
-from corgi.wire.dedup_messages import PublishEach, PublishOnce
+from corgi.wire.dedup_messages import PublishEach, PublishEachLater, PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.group_messages import Commit, GroupHeartbeat
 from corgi.wire.lookup_messages import PublishFirst
@@ -44,7 +44,7 @@ from corgi.wire.writes import is_write
 
 ErrorExtractor = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
 # The cluster recognises their retries for a limited time.
-_Remembered = PublishLater | PublishOnce | PublishEach | PublishTogether | SubmitDebounced
+_Remembered = PublishLater | PublishOnce | PublishEach | PublishEachLater | PublishTogether | SubmitDebounced
 _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # errors that a lost quorum causes
 _FORGOTTEN = "the message may be stored or not, and the cluster would no longer recognise a retry"
 EXTENSION_S = 1.0  # by which a timeout is extended at a time
@@ -55,6 +55,7 @@ ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 _HEDGED = frozenset({
     PublishLater, PublishOnce, PublishTogether, CancelTimer, Metadata, InitProducer, Commit, SettleMessages,
     Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle, PublishFirst, SubmitDebounced, PublishEach,
+    PublishEachLater,
 })  # fmt: skip
 _CONSUMING = (Work, GroupHeartbeat, SettleMessages, Commit)  # consumers repeat these, so no caller may see their errors
 WAITING_WARNING_S = 60.0  # between warnings that consumers wait for disk space, or at a limit
@@ -367,6 +368,6 @@ def _repeatable_s(message: WireMessage) -> float:
         return REPEAT_S + message.delay_ms / 1000
     if isinstance(message, PublishOnce):
         return REPEAT_S + message.window_ms / 1000
-    if isinstance(message, PublishEach):
+    if isinstance(message, PublishEach | PublishEachLater):
         return min(map(_repeatable_s, message.items))
     return REPEAT_S if isinstance(message, Prepare | PublishTogether | SubmitDebounced) else inf

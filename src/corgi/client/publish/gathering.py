@@ -1,7 +1,10 @@
-"""Deduplicated publishes and delayed or unique jobs that share a request and a command (``PublishEach``).
+"""Deduplicated, delayed and unique publishes that share a request and a command (``PublishEach``).
 
 Such a request stores all of its items or none. An item without a result is sent again with its token, so a late copy of
 the shared request cannot store it twice. An item that is sent alone gets its own error, if it was the one refused.
+
+So an item in a shared request can be overtaken. A timer names its predecessor, which prevents that (``timer_order``).
+A job with a key shares a request only if it is alone in its lane, and later ones are not sent until it has an answer.
 
 Invariant: a publish reports a refusal only if no request that carried it is in doubt.
 """
@@ -10,40 +13,55 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple, cast
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, cast
 
 from corgi.base import levels
-from corgi.base.errors import CorgiError
+from corgi.base.errors import OK, CorgiError
+from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.records import Header
 from corgi.client.transport.requests import ask, ask_for, error_in, retryable_error, time_left
 from corgi.client.transport.shell import Shell
-from corgi.client.transport.write_calls import current_call, write_call
-from corgi.wire.dedup_messages import GATHERED_MAX, PublishEach, PublishEachReply, PublishOnce, PublishOnceReply
+from corgi.client.transport.write_calls import WriteCall, current_call, write_call
+from corgi.wire.dedup_messages import (
+    GATHERED_BYTES,
+    GATHERED_MAX,
+    PublishEach,
+    PublishEachLater,
+    PublishEachReply,
+    PublishOnce,
+    PublishOnceReply,
+)
+from corgi.wire.delay_messages import PublishLater, PublishLaterReply
 
 ALONE_MAX = 16  # publishes in flight, up to which each has its own request at once
-GATHERED_BYTES = 128 * 1024  # they are stored as one batch
 
 
 class Item(NamedTuple):
     """A publish, the Paxos group of its partition, and the size limit of a batch in its topic.
 
     Attributes:
-        is_ordered: It must not be overtaken by a later call, which a shared request cannot promise.
-        marks: The headers by which a full disk or topic accepts it. A command is accepted only if all its records are.
+        marks: The result of ``marks_in``.
+        lane: If set, later calls with an equal one must not overtake it.
     """
 
-    request: PublishOnce
+    request: PublishOnce | PublishLater
     batch: bytes
     group: int
     bytes_max: int
-    is_ordered: bool
     marks: tuple[Header, ...]
+    lane: Hashable = None
 
     def fits(self, count: int, size: int) -> bool:
         """Return whether it can join this many items of this total size."""
         return count < GATHERED_MAX and size + len(self.batch) <= min(self.bytes_max, GATHERED_BYTES)
+
+
+def marks_in(headers: Sequence[Header]) -> tuple[Header, ...]:
+    """Return the headers by which a full disk or topic accepts a message. It accepts a command only as a whole."""
+    return tuple([header for header in headers if header[0] in (FOLLOWS, RETRY_OF)])
 
 
 class _Outcome(NamedTuple):
@@ -63,27 +81,69 @@ class _Gathering:
     size: int = 0
 
 
+@dataclass(slots=True)
+class _Lane:
+    """The number of unfinished calls in a lane, and the lock at which they wait in order to be sent."""
+
+    calls: int = 0
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
 class Gatherer:
-    """Sends the ``PublishOnce`` requests of one client. Under load, those of one event loop iteration are combined."""
+    """Sends ``PublishOnce`` and ``PublishLater``. Under load, those of one event loop iteration are combined."""
 
     def __init__(self, shell: Shell) -> None:
         self.shell = shell
         self._in_flight = 0
         self._open: dict[object, _Gathering] = {}
+        self._lanes: dict[Hashable, _Lane] = {}
         self._sending: set[asyncio.Task[None]] = set()
 
     async def send(self, item: Item, timeout_s: float) -> PublishOnceReply:
         """Publish an item, as a step of a ``write_call``. Raises CorgiError."""
         self._in_flight += 1
         try:
-            if self._in_flight > ALONE_MAX and not item.is_ordered and self._can_share(item):
-                began = self.shell.loop.time()
-                if (reply := _result_of(await self._wait(self._gather(item, timeout_s)))) is not None:
-                    return reply
-                timeout_s = time_left(self.shell, timeout_s, began)
-            return await self._send_alone(item, timeout_s)
+            if item.lane is not None:
+                return await self._send_in_lane(item, timeout_s)
+            began = self.shell.loop.time()
+            reply = await self._share(item, timeout_s)
+            return reply or await self.send_alone(item, time_left(self.shell, timeout_s, began))
         finally:
             self._in_flight -= 1
+
+    async def _send_in_lane(self, item: Item, timeout_s: float) -> PublishOnceReply:
+        lane = self._lanes.get(item.lane) or self._lanes.setdefault(item.lane, _Lane())
+        lane.calls += 1
+        began = self.shell.loop.time()
+        try:
+            await (lane.turn.acquire() if lane.calls == 1 else _await_turn(lane, timeout_s))
+            try:
+                is_only = lane.calls == 1
+                reply = await self._share(item, time_left(self.shell, timeout_s, began)) if is_only else None
+            finally:
+                lane.turn.release()  # the next call continues in a later iteration, when this one has been sent
+            return reply or await self.send_alone(item, time_left(self.shell, timeout_s, began))
+        finally:
+            lane.calls -= 1
+            if not lane.calls:
+                del self._lanes[item.lane]
+
+    async def _share(self, item: Item, timeout_s: float) -> PublishOnceReply | None:
+        """Under load, send an item in a shared request. Return None if it still needs its own. Raises CorgiError."""
+        if self._in_flight <= ALONE_MAX:
+            return None
+        if not self._can_share(item):
+            if self._sending and isinstance(item.request, PublishLater):  # before its predecessor, it would be refused
+                self._open.clear()
+                await asyncio.sleep(0)
+            return None
+        future = self._gather(item, timeout_s)
+        if (call := current_call()) is not None:
+            call.unfinished += 1  # it remains so if the caller is cancelled
+        outcome = await future
+        if call is not None:
+            call.unfinished -= 1
+        return _result_of(outcome, call)
 
     async def send_in_order(
         self, items: Sequence[Item], timeout_s: float, report: Callable[[Item, PublishOnceReply | CorgiError], None]
@@ -112,7 +172,7 @@ class Gatherer:
 
     @write_call
     async def _complete(self, item: Item, outcome: _Outcome, timeout_s: float) -> PublishOnceReply:
-        return _result_of(outcome) or await self._send_alone(item, timeout_s)
+        return _result_of(outcome, current_call()) or await self.send_alone(item, timeout_s)
 
     def _take(self, left: deque[Item]) -> list[Item]:
         """Remove and return the first items that fit in one request."""
@@ -125,12 +185,14 @@ class Gatherer:
 
     def _can_share(self, item: Item) -> bool:
         is_served = self.shell.core.routing.level >= levels.GATHERED_ENTRIES  # Until level 11: nodes may not know it
-        return is_served and not item.request.timer_name and item.fits(1, len(item.batch))
+        is_named = isinstance(item.request, PublishOnce) and item.request.timer_name
+        return is_served and not is_named and item.fits(1, len(item.batch))
 
     def _gather(self, item: Item, timeout_s: float) -> asyncio.Future[_Outcome]:
         self.shell.check_loop()
         request = item.request
-        key = request.topic, request.partition, request.is_delayed, request.window_ms, timeout_s, item.marks
+        kind = (request.is_delayed, request.window_ms) if isinstance(request, PublishOnce) else None
+        key = request.topic, request.partition, kind, timeout_s, item.marks
         gathering = self._open.get(key)
         if gathering is None or not item.fits(len(gathering.items), gathering.size):
             gathering = self._open[key] = _Gathering([], [])
@@ -142,16 +204,6 @@ class Gatherer:
         gathering.futures.append(future)
         gathering.size += len(item.batch)
         return future
-
-    @staticmethod
-    async def _wait(future: asyncio.Future[_Outcome]) -> _Outcome:
-        """Count the wait as an unfinished write, which it remains if the caller is cancelled."""
-        if (call := current_call()) is not None:
-            call.unfinished += 1
-        outcome = await future
-        if call is not None:
-            call.unfinished -= 1
-        return outcome
 
     async def _flush(self, key: object, gathering: _Gathering, timeout_s: float) -> None:
         if self._open.get(key) is gathering:
@@ -166,14 +218,20 @@ class Gatherer:
             for future in gathering.futures:
                 future.cancel()
 
-    async def _send_alone(self, item: Item, timeout_s: float) -> PublishOnceReply:
-        return await ask_for(
-            self.shell, item.request, PublishOnceReply, group=item.group, payload=(item.batch,), timeout_s=timeout_s
+    async def send_alone(self, item: Item, timeout_s: float) -> PublishOnceReply:
+        """Like ``send``, with a request of its own that is sent at once."""
+        asking = partial(
+            ask_for, self.shell, item.request, group=item.group, payload=(item.batch,), timeout_s=timeout_s
         )
+        if isinstance(item.request, PublishOnce):
+            return await asking(PublishOnceReply)
+        return PublishOnceReply(OK, due_ms=(await asking(PublishLaterReply)).due_ms)
 
     async def _send_shared(self, items: Sequence[Item], timeout_s: float) -> list[_Outcome]:
         first = items[0]
-        request = PublishEach(first.request.topic, first.request.partition, tuple([item.request for item in items]))
+        kind = PublishEach if isinstance(first.request, PublishOnce) else PublishEachLater
+        requests: tuple[Any, ...] = tuple([item.request for item in items])
+        request = kind(first.request.topic, first.request.partition, requests)
         batches = (b"".join([item.batch for item in items]),)
         try:
             answer, asked = await ask(
@@ -188,10 +246,19 @@ class Gatherer:
         return [_Outcome(reply, None, asked.in_doubt) for reply in cast("PublishEachReply", answer).results]
 
 
-def _result_of(outcome: _Outcome) -> PublishOnceReply | None:
-    """Note an outcome in the current call, and return its reply. Raises its error."""
+async def _await_turn(lane: _Lane, timeout_s: float) -> None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            await lane.turn.acquire()
+    except TimeoutError:
+        text = f"an earlier job with this key was not stored within {timeout_s:g} s; nothing was changed"
+        raise CorgiError("timeout", text, in_doubt=False) from None
+
+
+def _result_of(outcome: _Outcome, call: WriteCall | None) -> PublishOnceReply | None:
+    """Note an outcome in a call, and return its reply. Raises its error."""
     reply, error, in_doubt = outcome
-    if (call := current_call()) is not None:
+    if call is not None:
         call.has_effect |= in_doubt or (reply is not None and not reply.duplicate)
     if error is not None:
         own = error.copy()

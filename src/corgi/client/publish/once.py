@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX, UNIQUE
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
-from corgi.client.publish.gathering import Gatherer, Item
+from corgi.client.publish.gathering import Gatherer, Item, marks_in
 from corgi.client.publish.timers import Timer, Timers, due_time
 from corgi.client.publish.timers import timer_id as public_timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
@@ -77,7 +76,7 @@ async def publish_in_order(
     """
     shell, route = gatherer.shell, await route_of(gatherer.shell, topic_name(topic))
     by_partition: dict[int, list[Item]] = {}
-    positions: dict[bytes, int] = {}
+    positions: dict[Hashable, int] = {}
     invalid: tuple[int, CorgiError] | None = None
     for position, (fields, once) in enumerate(messages):
         try:
@@ -86,11 +85,11 @@ async def publish_in_order(
             invalid = position, error
             break
         by_partition.setdefault(item.request.partition, []).append(item)
-        positions[item.request.token] = position
+        positions[item.request] = position
 
     def ended(item: Item, outcome: PublishOnceReply | CorgiError) -> None:
         result = outcome if isinstance(outcome, CorgiError) else _result(timers, topic, item.request.partition, outcome)
-        report(positions[item.request.token], result)
+        report(positions[item.request], result)
 
     timeout_s = shell.options.publish_timeout_s
     await gather_writes([gatherer.send_in_order(items, timeout_s, ended) for items in by_partition.values()])
@@ -156,10 +155,10 @@ def _addressed(
 ) -> Item:
     key, _, headers = fields
     is_ordered = not request.dedup_id and (key is not None or partition is not None)
-    marks = tuple([header for header in headers if header[0] in (FOLLOWS, RETRY_OF)])
     partition = partition_of_id(route, selector, key, partition)
     request = replace(request, topic=route.topic, partition=partition)
-    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, is_ordered, marks)
+    lane = (route.topic, partition, key) if is_ordered else None
+    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers), lane)
 
 
 def _identity(

@@ -1,6 +1,6 @@
 """Client-side bookkeeping that keeps concurrent delayed publishes of one key in order.
 
-Each delayed message is a request of its own, and retries can reorder requests. So the unfinished requests with the same
+Retries and shared requests (``gathering``) can reorder delayed messages. So the unfinished requests with the same
 destination, key and requested time form a lane, and each names its predecessor. A node refuses a request whose
 predecessor is not stored yet. The refused requests wait for the oldest one in the lane, and are then sent again.
 """

@@ -37,6 +37,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.pages import Page, bad_cursor
+from corgi.client.publish.gathering import Gatherer, Item, marks_in
 from corgi.client.publish.timer_order import LaneEntry, Lanes
 from corgi.client.transport.requests import ask_for, error_in, route_of, time_left
 from corgi.client.transport.shell import Shell
@@ -48,7 +49,6 @@ from corgi.wire.delay_messages import (
     ListTimers,
     ListTimersReply,
     PublishLater,
-    PublishLaterReply,
     TimerInfo,
 )
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
@@ -160,6 +160,7 @@ class Timers:
         self._shell = shell
         self._find: Callable[[Shell, str], Awaitable[tuple[str, int]]] = _as_given  # ``SubmitApi`` replaces it
         self._lanes = Lanes()
+        self._gatherer = Gatherer(shell)
         self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
 
     async def list(self, topic: str | None = None, *, limit: int = 100) -> TimerList:
@@ -319,27 +320,28 @@ class Timers:
                 identity.partition = choose_partition(route, key, partition, self._shell.chance())
             partition = identity.partition
             message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
-            due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)
+            item = Item(message, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers))
+            due_ms = await self._store(message, item, lane, entry, timeout_s)
         return Timer(self, timer_id(topic, partition, id_), topic, partition, due_ms)
 
     async def _store(
-        self, message: PublishLater, batch: bytes, group: int, lane: Hashable, entry: LaneEntry, timeout_s: float
+        self, message: PublishLater, item: Item, lane: Hashable, entry: LaneEntry, timeout_s: float
     ) -> int:
         """Send a request until it is stored after its predecessor, and return its due time."""
         same_delay = (message.topic, message.partition, message.delay_ms)
         timeout_s = timeout_s or self._shell.options.publish_timeout_s
+        send = self._gatherer.send
         while True:
             after = b"" if entry.previous is None else entry.previous.id
             not_before_ms = self._last_due_ms.get(same_delay, 0) if message.due_ms < 0 else 0
             attempt = msgspec.structs.replace(message, after=after, not_before_ms=not_before_ms)
             try:
-                reply = await ask_for(
-                    self._shell, attempt, PublishLaterReply, group=group, payload=(batch,), timeout_s=timeout_s
-                )
+                reply = await send(Item(attempt, *item[1:]), timeout_s)
             except CorgiError as error:
                 if error.code != "out-of-order-sequence" or not after:
                     raise
                 await self._lanes.wait_for_oldest(lane, entry)
+                send = self._gatherer.send_alone  # one that cannot share a request would overtake it again
                 continue
             if message.due_ms < 0:
                 if len(self._last_due_ms) >= LAST_DUE_MAX and same_delay not in self._last_due_ms:

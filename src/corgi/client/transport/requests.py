@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from corgi.base.command import Buffer
 from corgi.base.errors import BY_CODE, TOPIC_FULL, CorgiError, error_from_number
@@ -179,7 +179,10 @@ def time_left(shell: Shell, timeout_s: float, began: float) -> float:
 
 async def route_of(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRoute:
     """Return a topic's cached route, fetching it if necessary, within a write's timeout. Raises "unknown-topic"."""
-    if timeout_s and topic not in shell.core.routing.topics:
+    shell.check_loop()
+    if (route := shell.core.routing.topics.get(topic)) is not None:
+        return route
+    if timeout_s:
         return await read_before_write(shell, route_of(shell, topic), timeout_s)
     responses: list[CorgiError | None] = []
 
@@ -192,7 +195,7 @@ async def route_of(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRou
 
     await shell.until(register)
     if responses[0] is not None:
-        raise responses[0]
+        raise cast("CorgiError", responses.pop())  # its traceback refers to this frame, and so to the list
     return shell.core.routing.topics[topic]
 
 

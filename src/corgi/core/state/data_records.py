@@ -13,8 +13,8 @@ from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.declarations import Origin
 from corgi.base.decoding import decode_or_none
-from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import Offset, TopicId
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.base.levels import Level
 from corgi.core.state.dedup import BatchEntry, DedupEntry, Freed, Published, ReservedEntry, RetryEntry, UniqueEntry
 from corgi.core.state.freeze import check_not_frozen
@@ -68,7 +68,7 @@ _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.RESET_STEP: levels.ORDERED_RESETS,
     DataRecordKind.UNIQUE_ENTRY: levels.UNIQUE_JOBS,
 }
-_OF_ONE_MESSAGE = (DataRecordKind.DEDUP_ENTRY, DataRecordKind.UNIQUE_ENTRY)
+_OF_ONE_MESSAGE = frozenset((DataRecordKind.DEDUP_ENTRY, DataRecordKind.UNIQUE_ENTRY))
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()
@@ -89,14 +89,16 @@ def request_entry(entry: DedupEntry) -> tuple[int, bytes]:
 def stage_records(state: GroupState, items: Sequence[Item], batches: int) -> Commit:
     """Check a command's records, and return the function that applies them. Raises CorgiError on every replica.
 
-    A command has one record or, from feature level 11, a deduplication entry for each record of its only batch.
+    A command has one record. From feature level 11, it may instead have a deduplication entry for each record of its
+    only batch, or a reserved entry for each of several requests.
     """
-    has_entry_each = len(items) > 1 and batches == 1 and all(item.kind in _OF_ONE_MESSAGE for item in items)
-    if has_entry_each and state.level >= levels.GATHERED_ENTRIES:
-        return _stage_entries(state, [cast("DedupEntry", _decoded(state, item)) for item in items])
-    if len(items) > 1:
+    if len(items) == 1:
+        return _stage_record(state, _decoded(state, items[0]))
+    kinds = {item.kind for item in items}
+    is_gathered = kinds == {DataRecordKind.RESERVED_ENTRY} or (batches == 1 and kinds <= _OF_ONE_MESSAGE)
+    if not is_gathered or state.level < levels.GATHERED_ENTRIES:
         raise _no_rule(items[0])
-    return _stage_record(state, _decoded(state, items[0]))
+    return _stage_entries(state, cast("list[DedupEntry]", [_decoded(state, item) for item in items]))
 
 
 def _no_rule(item: Item) -> CorgiError:
@@ -113,26 +115,22 @@ def _decoded(state: GroupState, item: Item) -> Record:
 
 
 def _stage_entries(state: GroupState, entries: Sequence[DedupEntry]) -> Commit:
-    keys = [key for entry in entries for key in entry.keys(state.level)]
-    keys += [entry.name for entry in entries if isinstance(entry, UniqueEntry)]
-    if len(set(keys)) < len(keys):
-        raise CorgiError("duplicate")
-    commits = [_stage_record(state, entry) for entry in entries]
-    state.dedup_ids.check_space(len(entries) + sum([isinstance(entry, UniqueEntry) for entry in entries]))
+    horizon_ms = _before_check(state, has_name=any(isinstance(entry, UniqueEntry) for entry in entries))
+    state.dedup_ids.check_each(entries, state.elapsed_ms, state.level, horizon_ms, partial(has_ended, state))
+    return partial(_add_entries, state, entries)
 
-    def commit(results: Sequence[AppendResult]) -> None:
-        for offset, add in enumerate(commits, results[0].base_offset):
-            add((AppendResult(OK, Offset(offset)),))
 
-    return commit
+def _before_check(state: GroupState, *, has_name: bool) -> int:
+    """Return the retry horizon. Even a refused unique job makes the table count as in use, for its warning."""
+    if has_name:
+        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + levels.remembered_ms(state.level))
+    return state.advance_retry_horizon()
 
 
 def _stage_record(state: GroupState, record: Record) -> Commit:
     if isinstance(record, DedupEntry):
-        horizon_ms = state.advance_retry_horizon()
+        horizon_ms = _before_check(state, has_name=isinstance(record, UniqueEntry))
         job_has_ended = partial(has_ended, state) if state.level >= levels.UNIQUE_JOBS else None
-        if isinstance(record, UniqueEntry):  # even a refused call makes the table count as in use, for its warning
-            state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + levels.remembered_ms(state.level))
         state.dedup_ids.check(record, state.elapsed_ms, state.level, horizon_ms, job_has_ended)
         if isinstance(record, BatchEntry):
             state.dedup_ids.check(record.uncommitted(), state.elapsed_ms, state.level, horizon_ms)
@@ -165,18 +163,28 @@ def _stage_schedule(state: GroupState, record: Schedule | Fired | Deleted | Tran
 
 
 def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendResult]) -> None:
-    offset: int = results[0].base_offset if results else 0
     if isinstance(entry, BatchEntry):
-        offset = entry.offset
-        state.dedup_ids.add(entry.uncommitted(), offset, state.elapsed_ms, state.log_time_ms, state.level)
-    state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
-    if state.level >= levels.ELAPSED_TIME:
-        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)
-    if isinstance(entry, UniqueEntry):
-        job = Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms)
-        state.dedup_ids.put_name(entry.name, job)
+        _add_at(state, [entry.uncommitted()], entry.offset)
+        _add_at(state, [entry], entry.offset)
+    else:
+        _add_entries(state, [entry], results)
     if isinstance(entry, RetryEntry) and results:
-        _settle_copy(state, entry, offset)
+        _settle_copy(state, entry, results[0].base_offset)
+
+
+def _add_entries(state: GroupState, entries: Sequence[DedupEntry], results: Sequence[AppendResult]) -> None:
+    _add_at(state, entries, results[0].base_offset if results else 0)
+
+
+def _add_at(state: GroupState, entries: Sequence[DedupEntry], first: int) -> None:
+    """Add the entries of consecutive messages."""
+    ids, elapsed_ms, log_time_ms, level = state.dedup_ids, state.elapsed_ms, state.log_time_ms, state.level
+    for offset, entry in enumerate(entries, first):
+        ids.add(entry, offset, elapsed_ms, log_time_ms, level)
+        if isinstance(entry, UniqueEntry):
+            ids.put_name(entry.name, Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms))
+    if level >= levels.ELAPSED_TIME:
+        state.dedup_until_ms = max(state.dedup_until_ms, *[elapsed_ms + entry.window_ms for entry in entries])
 
 
 def _settle_copy(state: GroupState, entry: RetryEntry, offset: int) -> None:

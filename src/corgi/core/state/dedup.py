@@ -4,6 +4,7 @@ A publish takes its ID in the command that appends its batch. The entry is refus
 Each entry carries a token chosen by the client for one call, so a retry after a lost reply recognises its own entry.
 
 Every entry also frees the expired entries of one bucket, which keeps the table within a few percent of its live size.
+Of the entries that share a command, only one in ENTRIES_PER_SWEEP does, unless the table is nearly full.
 
 From feature level 5, an application's ID is stored under a **portable** key: its topic, its partition, and a digest
 that is the same in every cluster. A standby can copy such an entry. Earlier entries count until they expire.
@@ -41,6 +42,7 @@ ID_BYTES = 16
 TOKEN_BYTES = 12
 SWEEPS_WHEN_FULL = 64  # buckets
 SWEEPS_PER_NAME_SWEEP = 8  # which costs more, as it checks the job of each name in its bucket
+ENTRIES_PER_SWEEP = 4
 SAMPLED_BUCKETS = 8  # from which the number of held names is estimated
 
 _TIME_BYTES = 6
@@ -182,12 +184,13 @@ class DedupIds:
 
     def find_name(self, key: bytes) -> Published | None:
         """Return the latest job with a unique name. A delayed job keeps its ``due_ms`` when it gets an offset."""
-        found = self.find(key)
-        return found and Published(found.token, -1, found.offset, found.timestamp_ms - 1)
+        record = self._table.get(key)
+        return None if record is None else _named_job(record)
 
     def name_holder(self, key: bytes) -> Published | None:
         """Like ``find_name``, unless a sweep has found that the job has ended."""
-        return self.find_name(key) if (self._table.get(key) or b"") > _WINDOWS_END else None
+        record = self._table.get(key) or b""
+        return _named_job(record) if record > _WINDOWS_END else None
 
     def refusing_job(self, entry: UniqueEntry, has_ended: HasEnded) -> Published | None:
         """Return the job that has the entry's name, if it is unfinished or the entry's own call has stored it."""
@@ -219,21 +222,30 @@ class DedupIds:
                 self._put(key, elapsed_ms, int.from_bytes(stored, "big"), result, holder)
 
     def check(
-        self, entry: DedupEntry, elapsed_ms: int, level: Level, horizon_ms: int, has_ended: HasEnded | None = None
+        self,
+        entry: DedupEntry,
+        elapsed_ms: int,
+        level: Level,
+        horizon_ms: int,
+        has_ended: HasEnded | None = None,
+        sweeps: bool = True,
     ) -> None:
         """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the entry may be added.
 
         A call that finds its unique name taken is remembered with that job, unless the table is full. Otherwise, a late
         copy of its request would be stored once that job has ended, although its caller has received a duplicate.
         """
-        now_ms, records = elapsed_ms + self._ahead_ms, list(map(self._table.get, entry.keys(level)))
+        records, is_unique = [self._table.get(key) for key in entry.keys(level)], isinstance(entry, UniqueEntry)
         for record in filter(None, records):
             expires, _, _, token = _HEAD.unpack_from(record)
-            if token == entry.token or expires > _time(now_ms) or isinstance(entry, UniqueEntry):
+            if token == entry.token or expires > _time(elapsed_ms + self._ahead_ms) or is_unique:
                 raise CorgiError("duplicate")
+        job = self.refusing_job(entry, has_ended) if has_ended is not None and isinstance(entry, UniqueEntry) else None
+        if job is None and not sweeps:
+            return
         reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
         forgotten_ms = min(elapsed_ms - remembered_ms(level), horizon_ms)
-        if has_ended is not None and isinstance(entry, UniqueEntry) and (job := self.refusing_job(entry, has_ended)):
+        if job is not None:
             with suppress(CorgiError):
                 self._make_space(forgotten_ms, level, 0, elapsed_ms, has_ended)
                 self._put(entry.id, elapsed_ms, 0, job.offset if job.due_ms < 0 else -job.due_ms - 1, job.token)
@@ -241,9 +253,19 @@ class DedupIds:
         if records[0] is None:
             self._make_space(forgotten_ms, level, reserve, elapsed_ms, has_ended)
 
-    def check_space(self, count: int) -> None:
-        """Raise CorgiError "too-many-dedup-ids" unless this many entries fit, after ``check`` has accepted each."""
-        if len(self._table) + count > IDS_MAX:
+    def check_each(
+        self, entries: Sequence[DedupEntry], elapsed_ms: int, level: Level, horizon_ms: int, has_ended: HasEnded
+    ) -> None:
+        """Like ``check``, for entries that are added together."""
+        keys = [key for entry in entries for key in entry.keys(level)]
+        names = [entry.name for entry in entries if isinstance(entry, UniqueEntry)]
+        if len({*keys, *names}) < len(keys) + len(names):
+            raise CorgiError("duplicate")
+        fits_up_to = IDS_MAX + RESERVED_MAX * isinstance(entries[0], ReservedEntry) - len(entries) - len(names)
+        every = ENTRIES_PER_SWEEP if len(self._table) <= fits_up_to else 1
+        for at, entry in enumerate(entries):
+            self.check(entry, elapsed_ms, level, horizon_ms, has_ended, not at % every)
+        if len(self._table) > fits_up_to:
             raise _table_full()
 
     def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
@@ -256,8 +278,7 @@ class DedupIds:
         key = commit_key(topic, partition, offset)
         record = self._table.pop(_uncommitted_key(key))
         if record is not None:
-            self._table.pop(key)
-            self._table.add(record[: _HEAD.size], key)
+            self._table.put(record[: _HEAD.size], key)
 
     def copy(self, topic: TopicId, partition: int, rows: bytes, elapsed_ms: int, level: Level) -> int:
         """Add the rows of a mirrored partition, and return when the last window ends. Raises CorgiError."""
@@ -274,16 +295,14 @@ class DedupIds:
         return until_ms
 
     def _put(self, key: bytes, expires_ms: int, stored_ms: int, result: int, token: bytes) -> None:
-        self._table.pop(key)
-        self._table.add(_HEAD.pack(_time(expires_ms + self._ahead_ms), _time(stored_ms), result, token), key)
+        self._table.put(_HEAD.pack(_time(expires_ms + self._ahead_ms), _time(stored_ms), result, token), key)
 
     def _sweep_names(self, bucket: int, elapsed_ms: int, has_ended: HasEnded) -> None:
         """Let the names of ended jobs in one bucket expire. A standby sees that as a change."""
-        for key in self._table.ids_above(_PORTABLE.size, bucket, _WINDOWS_END):
-            topic, partition, _ = _PORTABLE.unpack(key)
-            job = self.find_name(key)
-            if job is not None and has_ended(topic, partition, job):
-                self.put_name(key, job, elapsed_ms)
+        for record in self._table.records_above(_PORTABLE.size, bucket, _WINDOWS_END):
+            topic, partition, _ = _PORTABLE.unpack_from(record, _HEAD.size)
+            if has_ended(topic, partition, job := _named_job(record)):
+                self.put_name(record[_HEAD.size :], job, elapsed_ms)
 
     def _make_space(
         self, forgotten_ms: int, level: Level, reserve: int = 0, elapsed_ms: int = 0, has_ended: HasEnded | None = None
@@ -326,6 +345,11 @@ def commit_key(topic: int, partition: int, offset: int) -> bytes:
     return portable_key(topic, partition, offset.to_bytes(ID_BYTES, "big"))
 
 
+def _named_job(record: bytes) -> Published:
+    _, stored, result, token = _HEAD.unpack_from(record)
+    return Published(token, -1, max(result, -1), int.from_bytes(stored, "big") - 1)
+
+
 def _table_full() -> CorgiError:
     return CorgiError("too-many-dedup-ids", f"a Paxos group remembers at most {IDS_MAX} deduplication IDs")
 
@@ -335,4 +359,4 @@ def _uncommitted_key(key: bytes) -> bytes:
 
 
 def _time(ms: int) -> bytes:
-    return min(max(ms, 0), _TIME_MAX).to_bytes(_TIME_BYTES, "big")
+    return (0 if ms < 0 else ms if ms < _TIME_MAX else _TIME_MAX).to_bytes(_TIME_BYTES, "big")

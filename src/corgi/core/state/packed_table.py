@@ -94,6 +94,14 @@ class PackedTable:
             buckets = self._by_length[len(id_)] = _Buckets(self._head_bytes, len(id_), [b""])
         buckets.add(head + id_, id_)
 
+    def put(self, head: bytes, id_: bytes) -> None:
+        """Add the record of an id, in place of any that it has."""
+        buckets = self._by_length.get(len(id_))
+        if buckets is None:
+            self.add(head, id_)
+        else:
+            buckets.add(head + id_, id_, replace=True)
+
     def present(self, ids: Sequence[bytes]) -> list[bytes]:
         """Return those of the ids that are in the table. All have the same length."""
         buckets = self._by_length.get(len(ids[0]))
@@ -128,14 +136,14 @@ class PackedTable:
         buckets = self._by_length.get(id_bytes)
         return 0 if buckets is None else buckets.trim(number % len(buckets.buckets), below)
 
-    def ids_above(self, id_bytes: int, number: int, above: bytes) -> list[bytes]:
-        """Return the ids of those records of one bucket that sort after ``above``."""
+    def records_above(self, id_bytes: int, number: int, above: bytes) -> list[bytes]:
+        """Return those records of one bucket that sort after ``above``."""
         one = self._by_length.get(id_bytes)
         bucket = b"" if one is None else one.buckets[number % len(one.buckets)]
         size = self._head_bytes + id_bytes
         if bucket[-size:] <= above:
             return []
-        return [record[self._head_bytes :] for record in _split(bucket, size) if record > above]
+        return [record for record in _split(bucket, size) if record > above]
 
     def sample(self, id_bytes: int, buckets: int) -> tuple[list[bytes], int]:
         """Return the ids in the first buckets for this length, and the number of all ids of that length."""
@@ -177,9 +185,13 @@ class _Buckets:
         at = find_field(bucket, id_, self._head_bytes, self._size)
         return None if at < 0 else bucket[at : at + self._size]
 
-    def add(self, record: bytes, id_: bytes) -> None:
+    def add(self, record: bytes, id_: bytes, *, replace: bool = False) -> None:
         number, size = self._number(id_), self._size
         bucket = self.buckets[number]
+        if replace and id_ in bucket:
+            self.pop(id_)
+            self.add(record, id_)
+            return
         if bucket[-size:] < record:
             self.buckets[number] = bucket + record
         else:

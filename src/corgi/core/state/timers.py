@@ -68,15 +68,19 @@ def encode_timer(
     id_: bytes, due_ms: int, topic: TopicId, partition: int, batch: Buffer, timestamp_ms: int, after: bytes = b""
 ) -> bytes:
     """Return the batch for `__delay` that starts a timer. ``after`` is the id of its predecessor, if it has one."""
-    key, value, _, _ = timer_record(id_, due_ms, topic, partition, batch, timestamp_ms)
-    return encode_batch([(key, value, ((_AFTER, after),) if after else (), timestamp_ms)])
+    return encode_batch([timer_record(id_, due_ms, topic, partition, batch, timestamp_ms, after)])
 
 
 def timer_record(
-    id_: bytes, due_ms: int, topic: TopicId, partition: int, batch: Buffer, timestamp_ms: int
-) -> tuple[bytes, bytes, tuple[()], int]:
+    id_: bytes, due_ms: int, topic: TopicId, partition: int, batch: Buffer, timestamp_ms: int, after: bytes = b""
+) -> tuple[bytes, bytes, tuple[Header, ...], int]:
     """Return the record that starts a timer, in the form that ``encode_batch`` takes."""
-    return id_, b"".join((_HEAD.pack(due_ms, topic, partition), batch)), (), timestamp_ms
+    return (
+        id_,
+        b"".join((_HEAD.pack(due_ms, topic, partition), batch)),
+        ((_AFTER, after),) if after else (),
+        timestamp_ms,
+    )
 
 
 def encode_ended(ids: Iterable[bytes], timestamp_ms: int, *, cancelled: bool) -> bytes:
