@@ -155,6 +155,25 @@ async def test_deduplication_ids_names_and_pauses_survive(world):
         assert (await receiver.receive(1, timeout=PATIENCE_S))[0].value == b"once"
 
 
+async def test_writes_that_shared_a_command_survive(world):
+    def submit_all(mq):
+        return asyncio.gather(
+            *[mq.submit("tasks", b"", **{"unique" if n < 40 else "dedup_id": str(n)}) for n in range(60)]
+        )
+
+    await world.source.topics.create("tasks", kind="tasks", partitions=1)
+    first = await submit_all(world.source)
+    await asyncio.gather(*[job.cancel() for job in first[20:30]])
+    await asyncio.gather(*[world.source.publish("jobs", str(n), key="k", delay="1h") for n in range(40)])
+    async with world.mirror():
+        await same(world)
+        await same(world, "tasks")
+        await world.promote()
+    assert [job.duplicate for job in await submit_all(world.target)] == [not 20 <= n < 30 for n in range(60)]
+    assert await world.target.timers.fire_all("jobs") == 40
+    assert [int(one.value) async for one in world.target.replay("jobs")] == list(range(40))
+
+
 async def test_changes_while_no_mirror_ran_are_followed(world, monkeypatch):
     monkeypatch.setattr(job_reads, "PAGE_WEIGHT", 3)
     monkeypatch.setattr(job_state, "WEIGHT_MAX", 6)

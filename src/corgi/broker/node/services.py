@@ -27,11 +27,11 @@ from corgi.broker.consumers.started_groups import StartedGroups
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.consumers.waiting import waiting_query
 from corgi.broker.delays.debouncing import Debouncing
-from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, UNIQUE_JOB, Deduplication
+from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, REFUSING, UNIQUE_JOB, Deduplication
 from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.replanning import Replanning
-from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
+from corgi.broker.delays.requests import STARTED, TIMER, TIMERS, DelayRequests
 from corgi.broker.delays.schedule_moves import SCHEDULE_COPIES, ScheduleMoves
 from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
 from corgi.broker.delays.scheduler import Scheduler
@@ -101,6 +101,7 @@ from corgi.broker.queues.steering.batch_cancellation import BatchCancellations
 from corgi.broker.queues.steering.bulk_cancellation import BulkCancellations
 from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.broker.queues.steering.job_lists import JobLists
+from corgi.broker.queues.steering.joint_cancellation import JointCancellations
 from corgi.broker.queues.steering.notice_checks import NoticeChecks
 from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.queues.takeovers import Takeovers
@@ -159,7 +160,9 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     PRODUCER_NAME,
     TIMER,
     TIMERS,
+    STARTED,
     PUBLISHED,
+    REFUSING,
     HOLDER,
     UNIQUE_JOB,
     SCHEDULES,
@@ -458,6 +461,7 @@ class Services:
                 readers,
                 copies,
                 cancellations.cancel,
+                JointCancellations(node, self.led_partitions, endings, copies),
                 self.revocations,
                 self.flows,
             ),

@@ -77,7 +77,8 @@ class Order(NamedTuple):
         is_withheld: The caller withholds the jobs. Those of an expiry time or of a limit's range always are.
         letter: The jobs become dead letters with this error.
         tokens: The jobs' tokens, if the caller has read them.
-        answer: Returns the records by which a repeated request is recognised. One command then settles all jobs.
+        answer: Returns the records by which repeated requests for the given jobs are recognised. One command then
+            settles all jobs.
     """
 
     cause: Cause
@@ -88,7 +89,7 @@ class Order(NamedTuple):
     is_withheld: bool = False
     letter: bytes = b""
     tokens: Tokens | None = None
-    answer: Callable[[Stage], Sequence[Record]] | None = None
+    answer: Callable[[Stage, Collection[Offset]], Sequence[Record]] | None = None
 
 
 class Ended(NamedTuple):
@@ -99,6 +100,7 @@ class Ended(NamedTuple):
         held: The jobs that have ended while a consumer held them.
         unconfirmed: The jobs that a consumer holds and may not have started, whether they have ended or not.
         more: The order was for a range, of which a part is left.
+        jobs: All jobs that have ended, or will once they have undone a saga, if the order has an ``answer``.
     """
 
     waiting: int
@@ -106,6 +108,7 @@ class Ended(NamedTuple):
     unconfirmed: Collection[int]
     stage: Stage
     more: bool
+    jobs: Sequence[Offset]
 
 
 class Sparing(Protocol):
@@ -142,7 +145,8 @@ class Endings:
                 ended = await self._end(consumers, jobs - spared, order._replace(is_withheld=True))
         if not spared:
             return ended
-        return ended._replace(waiting=ended.waiting + len(spared), stage=ended.stage._replace(started=True))
+        stage = ended.stage._replace(started=True)
+        return ended._replace(waiting=ended.waiting + len(spared), stage=stage, jobs=[*ended.jobs, *sorted(spared)])
 
     async def _end(self, consumers: GroupConsumers, jobs: range | set[Offset], order: Order) -> Ended:
         part = consumers.part
@@ -155,7 +159,7 @@ class Endings:
             waiting = [] if isinstance(jobs, range) else self._open_among(consumers, jobs - holds.keys())
             was_tried = any(map(consumers.dispatch.settled.tries.__contains__, waiting))
             stage = Stage(started=bool(held) or was_tried, running=bool(held))
-            ending = _Ending(consumers, order, resets, frozenset(held), order.answer(stage) if order.answer else ())
+            ending = _Ending(consumers, order, resets, frozenset(held), stage)
             try:
                 first = await self._end_jobs(ending, sorted([*held, *waiting]) if order.answer else held)
                 if order.cause == Cause.CANCELLATION and order.takes:
@@ -169,7 +173,7 @@ class Endings:
                     _release(consumers, waiting, order)
         was_waiting = frozenset(waiting)
         held = [offset for offset in first if offset not in was_waiting]
-        return Ended(count + len(first) - len(held), held, unconfirmed, stage, more)
+        return Ended(count + len(first) - len(held), held, unconfirmed, stage, more, first)
 
     def end_deleted(self, group: GroupId, key: SettledKey, ranges: Ranges, then: Callable[[Outcome], None]) -> None:
         """Settle the jobs that retention has deleted. Workers are asked to return those that callers wait for."""
@@ -305,7 +309,7 @@ class Endings:
             if order.cause == Cause.CANCELLATION:
                 settlement = record_leases(consumers, tokens, settlement)
             try:
-                await self._write(ending, settlement, tokens.values())
+                await self._write(ending, settlement, tokens)
             except CorgiError as error:
                 if error.code == "transaction-in-progress" and once and order.cause != Cause.CANCELLATION:
                     once = False
@@ -317,16 +321,19 @@ class Endings:
                 break
         return list(tokens)
 
-    async def _write(self, ending: _Ending, settlement: Settlement, tokens: Iterable[bytes | None] = ()) -> None:
+    async def _write(self, ending: _Ending, settlement: Settlement, jobs: Tokens = frozendict()) -> None:
         consumers, part, cause = ending.consumers, ending.consumers.part, ending.order.cause
-        endings = await self._notices.endings_of(part.log.topic, part.log.partition, tokens, state=settled_kind(cause))
+        records = ending.order.answer(ending.stage, jobs) if ending.order.answer else ()
+        endings = await self._notices.endings_of(
+            part.log.topic, part.log.partition, jobs.values(), state=settled_kind(cause)
+        )
         key = SettledKey(consumers.name, part.log.topic, part.log.partition)
         outcome = await self._notices.submit_with(
             endings,
             part.group,
             [(CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement))],
-            [guard_producer_at(0, 0)] if ending.records else (),
-            ending.records,
+            [guard_producer_at(0, 0)] if records else (),
+            records,
             frees_space=cause == Cause.PURGE,
             fence=part.ballot,
         )
@@ -345,7 +352,7 @@ class _Ending(NamedTuple):
     order: Order
     resets: int
     running: frozenset[Offset]
-    records: Sequence[Record]
+    stage: Stage
 
 
 @contextmanager

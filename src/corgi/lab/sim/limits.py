@@ -86,6 +86,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "core.state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
     "client.consume.leases.pending_settlements": {"ENTRIES_MAX": (1, 3)},
     "client.consume.leases.queue_source": {"READER_CREDIT": (1, 3)},
+    "client.publish.gathering": {"ALONE_MAX": (0, 1)},
+    "broker.queues.steering.joint_cancellation": {"ROUND_MAX": (2, 3)},
     "core.state.packed_table": {"BUCKET_RECORDS": (1, 4), "RUN_BUCKETS": (1, 2)},
     "core.state.timer_history": {"GENERATION_BYTES_MAX": (1, 40)},
     "core.state.timer_snapshot": {"ITEMS_PER_SECTION": (1, 4)},

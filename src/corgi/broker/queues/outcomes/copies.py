@@ -68,6 +68,18 @@ class JobCopies:
             copies |= dict.fromkeys(await self._recorded(part, results, by_key[key]), by_key[key])
         return copies
 
+    async def sole_messages(self, part: Partition, jobs: dict[Offset, bytes]) -> dict[Offset, bytes]:
+        """Return the offsets that hold the given jobs, except for the jobs that have several messages."""
+        found = await self._readers.messages.find(part.group, part.log, jobs)
+        originals = {
+            offset: jobs[offset]
+            for offset, message in found.items()
+            if job_results.token_of(message.headers) == jobs[offset]
+            and job_results.FIRST_OFFSET not in dict(message.headers)
+        }
+        copied = set((await self.copies_of(part, list(originals.values()))).values())
+        return {offset: token for offset, token in originals.items() if token not in copied}
+
     async def batch_value(self, part: Partition, token: bytes, known: Offset) -> bytes | None:
         """Return the value of a batch's job or, once that is deleted, its saved copy or its result."""
         topic = self._host.meta.topics.by_id.get(part.log.topic)

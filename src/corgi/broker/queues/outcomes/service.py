@@ -29,6 +29,7 @@ from corgi.broker.queues.outcomes.sources import Readers
 from corgi.broker.queues.outcomes.watch import Watch
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.revocations import Revocations
+from corgi.broker.queues.steering.joint_cancellation import JointCancellations
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.service import Service
@@ -75,6 +76,7 @@ class JobOutcomes(Service):
         readers: Readers,
         copies: JobCopies,
         cancel: Cancel,
+        jointly: JointCancellations,
         revocations: Revocations,
         flows: Flows,
     ) -> None:
@@ -86,6 +88,7 @@ class JobOutcomes(Service):
         self._readers = readers
         self._copies = copies
         self._cancel = cancel
+        self._jointly = jointly
         self._revocations = revocations
         self._watches: dict[GroupId, dict[Partition, Watch]] = {}
         self._deferred: set[Watch] = set()
@@ -151,16 +154,17 @@ class JobOutcomes(Service):
 
     @handles(CancelSubmittedJob, permission=manages, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
-        request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
-        async with self._led.leading(message.topic, message.partition) as part:
-            inquiry = await self._inquiry(client, part, request)
-            await self._led.barrier(part)
+        topic, partition, offset = message.topic, message.partition, message.offset
+        async with self._led.leading(topic, partition) as part:
+            await self._results_of(client, part)
+            group = part.log.settings.results_group
+            request = CancelJob(topic, partition, group, offset, message.token, message.by, message.job)
+            if await self._jointly.cancel(part, request):
+                return CancelSubmittedJobReply(OK)
+            query = AwaitJobs(topic, partition, (JobQuery(message.job, offset),), values=False)
+            inquiry = await self._inquiry(client, part, query)
             await inquiry.refresh()
-        offset = Offset(inquiry.continued.get(0, message.offset))
-        group = part.log.settings.results_group
-        await self._cancel(
-            client, CancelJob(message.topic, message.partition, group, offset, message.token, message.by, message.job)
-        )
+        await self._cancel(client, replace(request, offset=Offset(inquiry.continued.get(0, offset))))
         return CancelSubmittedJobReply(OK)
 
     @handles(ContinueJob, permission=manages, messaging=True)

@@ -14,7 +14,6 @@ Invariant: a job that is reported as not running never starts afterwards.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 from hashlib import blake2b
 
 from corgi.base.errors import OK, CorgiError
@@ -25,7 +24,7 @@ from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
-from corgi.broker.queues.endings import Endings, Hold, Order, Stage, withholding
+from corgi.broker.queues.endings import Endings, Hold, Order, Record, Stage, withholding
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
@@ -34,6 +33,7 @@ from corgi.broker.service.service import Service
 from corgi.core.state import dedup
 from corgi.core.state.data_records import request_entry
 from corgi.core.state.dedup import DedupEntry
+from corgi.core.state.machine import Machine
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
 MessagesOf = Callable[[Partition, bytes, Offset], Awaitable[list[Offset]]]
@@ -63,7 +63,7 @@ class Cancellations(Service):
             index_of(part)
             await self._led.barrier(part)
             offsets = await self._offsets_of(part, message)
-            stage = self._earlier_answer(part, message)
+            stage = earlier_answer(self._host.groups[part.group].machine, message)
             if stage is None and not offsets:
                 raise job_over(message.offset)
             consumers = self._led.consumers_of(part, message.group)
@@ -72,7 +72,9 @@ class Cancellations(Service):
                 with withholding(consumers, offsets):
                     await self._endings.stop_workers(consumers, offsets)
                 return CancelJobReply(OK, "", *stage)
-            order = Order(Cause.CANCELLATION, message.by, Hold.ANY, answer=partial(_records_of, message))
+            order = Order(
+                Cause.CANCELLATION, message.by, Hold.ANY, answer=lambda stage, _: [answer_record(message, stage)]
+            )
             ended = await self._endings.end(consumers, set(offsets), order)
             if not (ended.held or ended.waiting):
                 raise job_over(message.offset)
@@ -86,13 +88,13 @@ class Cancellations(Service):
         undecided = self._led.undecided(part)
         return [offset for offset in offsets if offset < part.log.end and not contains(undecided, offset)]
 
-    def _earlier_answer(self, part: Partition, message: CancelJob) -> Stage | None:
-        """Return the recorded answer, if the client repeats its request."""
-        machine = self._host.groups[part.group].machine
-        for stage in (_NEW, _TRIED, _RUNNING):
-            if machine.dedup_ids.find(_entry_of(message, stage).id) is not None:
-                return stage
-        return None
+
+def earlier_answer(machine: Machine, message: CancelJob) -> Stage | None:
+    """Return the recorded answer, if the client repeats its request."""
+    for stage in (_NEW, _TRIED, _RUNNING):
+        if machine.dedup_ids.find(_entry_of(message, stage).id) is not None:
+            return stage
+    return None
 
 
 def job_over(offset: int) -> CorgiError:
@@ -100,8 +102,9 @@ def job_over(offset: int) -> CorgiError:
     return CorgiError("job-over", f"the job at offset {offset} is already settled, or is not stored")
 
 
-def _records_of(message: CancelJob, stage: Stage) -> list[tuple[int, bytes]]:
-    return [request_entry(_entry_of(message, stage))]
+def answer_record(message: CancelJob, stage: Stage) -> Record:
+    """Return the record that ``earlier_answer`` finds."""
+    return request_entry(_entry_of(message, stage))
 
 
 def _entry_of(message: CancelJob, stage: Stage) -> DedupEntry:
