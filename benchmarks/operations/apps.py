@@ -119,6 +119,11 @@ async def dead_letters(b: Bench, mq: corgi.Corgi, n: int) -> None:
         "dead: http retry one",
         lambda: b.http("POST", path, WORKERS, json={"action": "retry", "ids": [f"0-{next(ids)}"]}),
     )
+    newest = reversed(jobs)
+    await b.call(
+        "dead: http retry one job",
+        lambda: b.http("POST", path, WORKERS, json={"action": "retry", "ids": [next(newest).id]}),
+    )
     with b.row("dead: retry all", n):
         await letters.retry()
     with b.row("dead: fail again", n):

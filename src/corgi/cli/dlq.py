@@ -71,7 +71,7 @@ class _Filter:
     """Selects the letters that match all of --id, --kind and --error, and remembers the IDs that it has seen."""
 
     def __init__(self, ids: list[str] | None, kind: str | None, error: str | None) -> None:
-        from corgi.client.admin.dead_letters import LetterIds, NamedSelection
+        from corgi.client.admin.dead_letters import LetterIds
 
         if error == "":
             raise CorgiError("invalid-argument", "--error is empty", hint="omit it to select all dead letters")
@@ -79,7 +79,7 @@ class _Filter:
         self._unseen = set(ids or ())
         self.select: Callable[[DeadLetter], bool] | None = self.matches if kind is not None or error else None
         if self._ids is not None:
-            self.select = NamedSelection(self._ids, self.matches)
+            self.select = self._ids.selection(self.matches)
 
     def among(self, letters: DeadLetters) -> AsyncIterator[DeadLetter]:
         """Yield the unresolved letters that match."""

@@ -38,6 +38,7 @@ from corgi.base.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.letter_copies import LetterCopies
+from corgi.client.admin.named_letters import NamedSelection, Spans
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
@@ -139,27 +140,17 @@ class LetterIds(NamedTuple):
         """Return those that name this letter."""
         return self.by_id_or_token.get(letter.id, []) + self.by_id_or_token.get(token_of(letter.headers), [])
 
-    def spans(self) -> dict[int, range] | None:
-        """Return the offsets from the first to the last letter, by partition, or None if an ID is a job's."""
-        offsets: dict[int, list[int]] = {}
-        for id_ in self.by_id_or_token:
+    def selection(self, select: Callable[[DeadLetter], bool]) -> NamedSelection:
+        """Return the selection for a function that accepts no other letters than these."""
+        places, jobs = [], []
+        for id_, given in self.by_id_or_token.items():
             if not isinstance(id_, str):
-                return None
+                jobs.append(given[0])
+                continue
             with suppress(CorgiError):  # a malformed ID names no letter
                 partition, offset = numbers_in(id_, 2)
-                offsets.setdefault(partition, []).append(offset)
-        return {partition: range(min(some), max(some) + 1) for partition, some in offsets.items()}
-
-
-class NamedSelection:
-    """A selection that accepts only letters with these IDs, so that an operation need not read the others."""
-
-    def __init__(self, ids: LetterIds, select: Callable[[DeadLetter], bool]) -> None:
-        self.spans = ids.spans()
-        self._select = select
-
-    def __call__(self, letter: DeadLetter) -> bool:
-        return self._select(letter)
+                places.append((partition, offset))
+        return NamedSelection(select, places, jobs)
 
 
 class _PartialProgress(Progress):
@@ -237,8 +228,10 @@ class DeadLetters:
                 for message in messages:
                     yield DeadLetter.of(message)
             return
-        for cursors in await self._cursors():
-            async for chunk in self._chunks(*_to_read(cursors.first, cursors, select), CHUNK_BYTES):
+        partitions = await self._cursors()
+        spans = await self._spans(select, partitions)
+        for cursors in partitions:
+            async for chunk in self._chunks(*_to_read(cursors.first, cursors, spans), CHUNK_BYTES):
                 for letter in chunk:
                     yield letter
 
@@ -357,6 +350,12 @@ class DeadLetters:
             return ()  # both exist, and no message has been dead-lettered yet
         return await letter_cursors(self._shell, self._group, route.topic, range(route.partitions))
 
+    async def _spans(self, select: Selection | None, partitions: Sequence[LetterCursors]) -> Spans | None:
+        """Return the offsets to which a selection is limited, if they are known and worth finding."""
+        if not isinstance(select, NamedSelection) or (select.jobs and all(map(_is_short, partitions))):
+            return None
+        return await select.spans(self._shell, self._dead_topic, partitions)
+
     async def _chunks(self, cursor: CursorInfo, progress: Progress, bytes_max: int) -> AsyncIterator[list[DeadLetter]]:
         """Yield the unresolved letters of a partition up to its end at the time of ``cursor``."""
         if progress.position >= cursor.end:
@@ -380,18 +379,26 @@ class DeadLetters:
         self, action: _Action, bytes_max: int, select: Selection | None, then: _Sequel | None = None
     ) -> Resolution:
         """``then`` is called after each chunk whose letters have been resolved."""
-        done = [await self._resolve_partition(one, action, bytes_max, select, then) for one in await self._cursors()]
+        partitions = await self._cursors()
+        spans = await self._spans(select, partitions)
+        done = [await self._resolve_partition(one, action, bytes_max, select, spans, then) for one in partitions]
         return Resolution(sum(one.resolved for one in done), sum(one.remaining for one in done))
 
     async def _resolve_partition(
-        self, cursors: LetterCursors, action: _Action, bytes_max: int, select: Selection | None, then: _Sequel | None
+        self,
+        cursors: LetterCursors,
+        action: _Action,
+        bytes_max: int,
+        select: Selection | None,
+        spans: Spans | None,
+        then: _Sequel | None,
     ) -> Resolution:
         """Start again if another operation commits first, because this one may have acted on its chunk already."""
         first = cursors.first
         resolved = 0
         while True:
             remaining = 0
-            until, progress = _to_read(first, cursors, select)
+            until, progress = _to_read(first, cursors, spans)
             stored = list(cursors.slices)
             try:
                 async for chunk in self._chunks(until, progress, bytes_max):
@@ -584,18 +591,21 @@ def _progress(cursors: LetterCursors) -> Progress:
     return Progress(offset, [(max(first, offset), end) for first, end in ranges if end > offset])
 
 
-def _to_read(until: CursorInfo, cursors: LetterCursors, select: Selection | None) -> tuple[CursorInfo, Progress]:
+def _is_short(cursors: LetterCursors) -> bool:
+    return Backlog(cursors.first.partition, cursors.unresolved).size <= CHUNK_LETTERS
+
+
+def _to_read(until: CursorInfo, cursors: LetterCursors, spans: Spans | None) -> tuple[CursorInfo, Progress]:
     """Return a cursor with the end, and the progress with the start, of what an operation reads in a partition.
 
     A short backlog is read whole, which also resolves the offsets of aborted transactions anywhere in it.
     """
     progress = _progress(cursors)
-    spans = select.spans if isinstance(select, NamedSelection) else None
     if spans is None:
         return until, progress
     if (span := spans.get(until.partition)) is None:
         return replace(until, end=0), progress
-    if Backlog(until.partition, cursors.unresolved).size <= CHUNK_LETTERS:
+    if _is_short(cursors):
         return until, progress
     first, end = span.start - NEIGHBOURS, min(span.stop + NEIGHBOURS, until.end)
     return replace(until, end=end), progress if first <= progress.position else _PartialProgress(progress, first)

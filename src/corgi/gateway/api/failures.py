@@ -12,7 +12,7 @@ from msgspec import Meta
 
 import corgi
 from corgi import TraceEvent
-from corgi._internal import LetterIds, NamedSelection
+from corgi._internal import LetterIds
 from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
@@ -121,7 +121,7 @@ async def resolve_dead_letters(mq: Client, topic: TopicPath, group: Group, data:
 
     letters = mq.dead_letters(topic, group=group)
     select = None if ids is None and data.error is None and data.error_kind is None else selected
-    chosen = select if ids is None else NamedSelection(ids, selected)
+    chosen = select if ids is None else ids.selection(selected)
     if data.action == "replay":
         return Resolved(*await letters.replay(chosen, unverified=data.unverified))
     return Resolved(*await (letters.retry if data.action == "retry" else letters.drop)(chosen))

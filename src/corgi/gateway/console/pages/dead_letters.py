@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from corgi import DeadLetter, Resolution
-from corgi._internal import read_previews
+from corgi._internal import NamedSelection, read_previews
 from corgi.base.errors import CorgiError
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway import problems
@@ -89,13 +89,16 @@ async def resolve(visit: Visit) -> Result:
     if source in monitor.jobs and not monitor.jobs[source].task.done():
         raise CorgiError("transaction-in-progress", "another action on these dead letters is running", hint="wait")
     select, ends = await _selection(visit, source), dict(places(visit.form["ends"].split()))
-    total = visit.form.number("total")
+    total, named = visit.form.number("total"), set(places(visit.query.all("letter")))
     redrive = source.letters(visit.mq)
+
+    def was_confirmed(letter: DeadLetter) -> bool:
+        return letter.offset < ends.get(letter.partition, 0) and select(letter)
 
     async def run() -> Resolution:
         async with monitor.lease():  # keeps the client open after this request
             operation = {"retry": redrive.retry, "replay": redrive.replay, "drop": redrive.drop}[action]
-            return await operation(lambda letter: letter.offset < ends.get(letter.partition, 0) and select(letter))
+            return await operation(NamedSelection(was_confirmed, named) if named else was_confirmed)
 
     job = monitor.jobs[source] = Job(action, total, redrive, asyncio.create_task(run()))
     await asyncio.wait([job.task], timeout=JOB_WAIT_S)

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from corgi import CorgiError, TracePlace
-from corgi._internal import is_job_id, send_or_refuse
+from corgi._internal import NamedSelection, is_job_id, send_or_refuse
 from corgi.base.job_results import token_of
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.letter_index import Source
@@ -74,10 +74,12 @@ async def retry(visit: Visit) -> Result:
     letters = Source(view.topic, view.group).letters(visit.mq)
     if view.stored is None or view.is_submitted:
         token = view.snapshot.id.split("~")[1].encode()
-        resolution = await letters.retry(lambda letter: token_of(letter.headers) == token)
+        resolution = await letters.retry(
+            NamedSelection(lambda letter: token_of(letter.headers) == token, jobs=[view.snapshot.id])
+        )
     else:
         place = TracePlace(view.topic, view.stored.message.partition, view.stored.message.offset)
-        resolution = await letters.retry(lambda letter: letter.origin == place)
+        resolution = await letters.retry(NamedSelection(lambda letter: letter.origin == place, jobs=[place]))
     if not resolution.resolved:
         why = "cannot be retried" if resolution.remaining else "was dropped, replayed or deleted"
         raise CorgiError("not-found", f"the job's dead letter {why}", hint="see the Dead letters page")
