@@ -284,13 +284,8 @@ class Leasing(Service):
         tries = {int(offset): Try(SUSPECT, attempt) for offset, attempt in attempts.items()}
         deadline = self._host.clock.now() + patience_s
 
-        def written(result: int) -> None:
-            error = UNSETTLED if result == CHECKPOINT_MOVED else result  # another request has just settled one of them
-            if error and BY_NUMBER[error].retryable and self._host.clock.now() < deadline and not work.part.ended:
-                self._retries.append(write)
-                self._retry_at = self._host.clock.now() + RETRY_MS / 1000
-                self.wake()
-            elif error or work.part.ended:
+        def written(error: int) -> None:
+            if error or work.part.ended:
                 finish(error)
             else:
                 unlock_settled(self._led, work, ended, finish)
@@ -304,10 +299,30 @@ class Leasing(Service):
             then(error, "")
 
         write = partial(
-            self._letters.bury, work.part, work.name, list(attempts), tries, written, reasons, by,
+            self._letters.bury, work.part, work.name, list(attempts), tries, why=reasons, by=by,
             keep_deleted=bool(holder), tracebacks=tracebacks,
         )  # fmt: skip
-        write()
+        self._write_until(deadline, work, write, written)
+
+    def _write_until(
+        self,
+        deadline: float,
+        work: GroupConsumers,
+        write: Callable[[Callable[[int], None]], None],
+        then: Callable[[int], None],
+    ) -> None:
+        """Repeat a write after passing errors. Closures that referred to each other would keep its tracebacks."""
+
+        def written(result: int) -> None:
+            error = UNSETTLED if result == CHECKPOINT_MOVED else result  # another request has just settled one of them
+            if error and BY_NUMBER[error].retryable and self._host.clock.now() < deadline and not work.part.ended:
+                self._retries.append(partial(self._write_until, deadline, work, write, then))
+                self._retry_at = self._host.clock.now() + RETRY_MS / 1000
+                self.wake()
+            else:
+                then(error)
+
+        write(written)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 

@@ -174,27 +174,33 @@ async def settle(
         try:
             entry = _entry_of(shell, route, position, verdict)
         except CorgiError as error:
-            errors[position] = error
+            errors[position] = error.copy()
             continue
         one = entry.receipt
         kind = entry.action if entry.action in ("dead", "extend") else ""  # these can fail for reasons of their own
         request = one.partition, one.group, one.holder, one.attempts, one.resets, one.polled, one.history, kind
         together.setdefault(request, []).append(entry)
 
-    async def record(entries: list[_Entry]) -> None:
-        try:
-            outcomes = await _send(shell, route, entries, as_worker=as_worker)
-        except CorgiError as error:
-            outcomes = [error] * len(entries)
-            retries = [one._replace(action="retry") for one in entries if one.verdict.action == "retry"]
-            if retries and entries[0].action == "dead" and error.code == "permission-denied":
-                await record(retries)  # a token for one queue cannot cause dead letters, so its retries continue
-                entries = [entry for entry in entries if entry.verdict.action != "retry"]
-        for entry, outcome in zip(entries, outcomes, strict=False):
-            errors[entry.position] = outcome
-
-    await asyncio.gather(*[record(part) for some in together.values() for part in _requests(some)])
+    requests = [part for some in together.values() for part in _requests(some)]
+    await asyncio.gather(*[_record(shell, route, entries, errors, as_worker=as_worker) for entries in requests])
     return errors
+
+
+async def _record(
+    shell: Shell, route: TopicRoute, entries: list[_Entry], errors: list[CorgiError | None], *, as_worker: bool
+) -> None:
+    """Send one request, and put each entry's error at its position."""
+    try:
+        outcomes = await _send(shell, route, entries, as_worker=as_worker)
+    except CorgiError as error:
+        outcomes = [error.copy()] * len(entries)  # its traceback refers to this frame, and so to ``errors``
+        retries = [one._replace(action="retry") for one in entries if one.verdict.action == "retry"]
+        if retries and entries[0].action == "dead" and error.code == "permission-denied":
+            # A token for one queue cannot cause dead letters, so its retries continue.
+            await _record(shell, route, retries, errors, as_worker=as_worker)
+            entries = [entry for entry in entries if entry.verdict.action != "retry"]
+    for entry, outcome in zip(entries, outcomes, strict=False):
+        errors[entry.position] = outcome
 
 
 async def acknowledge_with_result(shell: Shell, topic: str, receipt: str, result: bytes) -> None:
