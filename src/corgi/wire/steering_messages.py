@@ -24,7 +24,7 @@ class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists a consumer group's jobs in one of ``LISTED_STATES``, from the offset ``first`` on.
 
     There, a postponed job is "retrying". With ``exact``, which replaces ``state``, it is "waiting" or "ready".
-    With ``only_first``, no later job is examined.
+    With ``among``, only those ascending offsets are examined.
     """
 
     TYPE: ClassVar[int] = 72
@@ -35,11 +35,12 @@ class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     first: Offset = Offset(0)
     limit: int = 100
     exact: str = ""
-    only_first: bool = False
+    among: tuple[Offset, ...] = ()
 
     def check(self) -> None:
         _check_jobs(self, self.first)
         check_range("limit", self.limit, 1, FOUND_MAX)
+        check_range("the number of offsets", len(self.among), 0, FOUND_MAX)
         if self.state not in LISTED_STATES:
             raise CorgiError("invalid-argument", f"the state must be one of {', '.join(LISTED_STATES)}")
         _check_exact(self.exact)

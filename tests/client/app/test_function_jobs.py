@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from app_support import Order, app_of, until_state, working
+from msgspec.structs import replace
 
 import corgi
 from corgi.broker.queues.flows import sleeps
@@ -245,6 +246,27 @@ async def test_listing_by_key_does_not_examine_the_other_waiting_jobs(virtual_cl
         monkeypatch.setattr(job_lists, "_state_of", lambda *args: examined.append(args[1]) or state_of(*args))
         assert (await job_in_any_state((await app.client()).jobs, jobs[0].id, "workers")).state == "waiting"
         assert set(examined) == {0}
+        assert [job.state for job in await every(book, key="k7")] == ["waiting"]
+        assert set(examined) == {0, 7}
+
+
+@pytest.mark.parametrize("knows_among", [True, False], ids=["today", "node of 0.10.0"])
+async def test_page_of_unfinished_jobs_takes_a_request_for_each_state(virtual_cluster, monkeypatch, knows_among):
+    app, book = bookings(virtual_cluster, partitions=1)
+    async with working(app):
+        jobs = [await book.submit(Order("waiting", 1), key=f"k{number}") for number in range(40)]
+        for job in jobs:
+            await until_state(job, "waiting")
+        requests, page = [], job_lists.JobLists._page
+
+        def counted(lists, consumers, message):
+            requests.append(message)
+            return page(lists, consumers, message if knows_among else replace(message, among=()))
+
+        monkeypatch.setattr(job_lists.JobLists, "_page", counted)
+        listed = await book.jobs(limit=30)
+        assert [(job.id, job.state) for job in listed.items] == [(job.id, "waiting") for job in jobs[:9:-1]]
+        assert len(requests) == 4
 
 
 async def test_sleep_that_has_ended_by_the_date_can_run_now(virtual_cluster, monkeypatch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import re
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -62,6 +63,7 @@ REPORTED_S = 0.3  # within which a leader hears of a job that runs after its ack
 NAMES_S = 2.0  # to look up the names of the transactions that hold jobs back
 STEER_S = 30.0  # a new leader first waits for the workers, and so does each handshake
 
+_STATES: Sequence[JobState] = ("ready", "running", "retrying", "running")  # also finds a job that changes its state
 _AMONG_LETTERS = "2-"  # begins a cursor, after the phases of ``Candidates``
 _STORED_JOB = re.compile(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})")
 
@@ -252,7 +254,7 @@ class Jobs:
         header = None if task_id is None else (TASK_ID, task_id.encode(errors="backslashreplace"))
         requests = requests_for(self._shell, route, key, header, None, None)
         requests = requests if key is None else [requests[route.keyed[key]]]
-        check_of_rights = s.ListJobs(route.topic, requests[0].partition, group, "ready", limit=1)
+        check_of_rights = s.ListJobs(route.topic, requests[0].partition, group, "ready", limit=1, among=(Offset(0),))
         await self._list(route, check_of_rights)
         timers = requests if state in (None, "delayed", "cancelled") else []
         if key is None and state is not None:
@@ -295,11 +297,44 @@ class Jobs:
         jobs |= await self._finished(route, group, [*stored.values()], load)
         if state not in get_args(FinishedState):
             ids = [id_ for id_ in stored if jobs[id_] is None]
-            jobs |= zip(ids, await bounded(job_by_id(self, id_, group) for id_ in ids), strict=True)
+            jobs |= await self._unfinished(route, group, [(stored[id_][0], stored[id_][1].offset) for id_ in ids])
             missing = [Hit(0, stored[id_][0], stored[id_][1].offset) for id_ in ids if jobs[id_] is None]
             jobs |= await self._finished(route, group, await Traces(self._shell).infos_of(route, missing), load)
         wanted = [job for job in jobs.values() if job is not None and state in (None, job.state)]
         return await self._with_failures(route, group, wanted)
+
+    async def _unfinished(
+        self,
+        route: TopicRoute,
+        group: str,
+        positions: Sequence[tuple[int, Offset]],
+        states: Sequence[JobState] = _STATES,
+    ) -> dict[str, Job]:
+        """Return the jobs at these partitions and offsets that are in one of ``states``, by their IDs."""
+
+        async def of_partition(partition: int) -> builtins.list[Job]:
+            left, jobs = {offset for number, offset in positions if number == partition}, []
+            for state in states:
+                infos = await self._among(route, partition, group, state, sorted(left))
+                left -= {info.offset for info in infos}
+                jobs += await self._with_messages(route, state, [(partition, info) for info in infos])
+            return jobs
+
+        found = await bounded(map(of_partition, dict(positions)))
+        return {job.id: job for jobs in found for job in jobs}
+
+    async def _among(
+        self, route: TopicRoute, partition: int, group: str, state: JobState, offsets: Sequence[Offset]
+    ) -> builtins.list[s.JobInfo]:
+        """Describe those of these ascending jobs that have the state. A node of 0.10.0 also lists others."""
+        infos: builtins.list[s.JobInfo] = []
+        while offsets:
+            among = tuple(offsets[:FOUND_MAX])
+            request = s.ListJobs(route.topic, partition, group, state, among[0], len(among), among=among)
+            reply = await ask_for(self._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
+            infos += [info for info in reply.jobs if info.offset in among]
+            offsets = offsets[len(among) if reply.resume < 0 else bisect_left(offsets, reply.resume) :]
+        return infos
 
     async def _replaced(self, route: TopicRoute, group: str, delayed: Sequence[Job]) -> builtins.list[str]:
         """Return the IDs of the cancelled timers, all of one partition, that a debounced job has used again."""
@@ -330,7 +365,7 @@ class Jobs:
             return error if error is not None and error.retryable and error.code != "unsettled" else None
 
         async def use(partition: int) -> None:
-            probe = replace(request, partition=partition, state="ready", limit=1, exact="")
+            probe = replace(request, partition=partition, state="ready", limit=1, exact="", among=(Offset(0),))
             with suppress(CorgiError):
                 await ask(self._shell, probe, group=int(route.groups[partition]), judge=retried_error)
 
@@ -649,13 +684,10 @@ def parse_job_id(id_: object) -> tuple[str, int, Offset | bytes]:
         raise CorgiError("invalid-argument", text, hint="see: corgi job list") from None
 
 
-async def job_by_id(
-    jobs: Jobs, id_: str, group: str, states: Sequence[JobState] = ("ready", "running", "retrying", "running")
-) -> Job | None:
+async def job_by_id(jobs: Jobs, id_: str, group: str, states: Sequence[JobState] = _STATES) -> Job | None:
     """Return a job unless it has ended. Raises "timer-over" for a delayed job that was just published.
 
-    A stored job is looked for in `states`, whose default order also finds one that changes its state meanwhile.
-    Here "retrying" includes the postponed jobs.
+    A stored job is looked for in `states`. Here "retrying" includes the postponed jobs.
     """
     route, partition, place, _ = await jobs._locate(id_)
     if isinstance(place, bytes):
@@ -666,12 +698,7 @@ async def job_by_id(
             if event.kind == "scheduled":
                 return Job(id_, "delayed", trace.message, due_ms=event.again)
         return None
-    for state in states:
-        request = s.ListJobs(route.topic, partition, group, state, place, 1, only_first=True)
-        reply = await ask_for(jobs._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
-        if reply.jobs and reply.jobs[0].offset == place:
-            return next(iter(await jobs._with_messages(route, state, [(partition, reply.jobs[0])])), None)
-    return None
+    return next(iter((await jobs._unfinished(route, group, [(partition, place)], states)).values()), None)
 
 
 async def jobs_of_task(jobs: Jobs, topic: str, group: str, task_id: str, since: datetime = EVER) -> list[Job]:

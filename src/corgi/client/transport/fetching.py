@@ -7,7 +7,7 @@ ranges that hold only control batches, aborted transactions or compacted keys.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -52,8 +52,12 @@ async def fetch(
     committed: bool,
     bytes_max: int = PIECE_BYTES,
     wait_ms: int = WAIT_MS,
+    only: Container[int] | None = None,
 ) -> Piece:
-    """Fetch at least one batch from ``offset`` on. Raises CorgiError, such as "offset-out-of-range"."""
+    """Fetch at least one batch from ``offset`` on, and keep the offsets in ``only``, by default all.
+
+    Raises CorgiError, such as "offset-out-of-range".
+    """
     shell.check_loop()
     entry = (target.topic, target.partition, Offset(offset), bytes_max)
     message = Fetch(wait_ms, 1, bytes_max, (entry,), committed)
@@ -77,7 +81,7 @@ async def fetch(
     if number:
         error = error_from_number(number)
         raise CorgiError(error.code, f"{target.name}/{target.partition} at offset {offset}: {error.message}")
-    return Piece(_messages(target, offset, payload, answer.partitions[0][3]), int(answer.onward[0]))
+    return Piece(_messages(target, offset, payload, answer.partitions[0][3], only), int(answer.onward[0]))
 
 
 async def fetch_first(shell: Shell, target: FetchTarget, offset: int, end: int, *, committed: bool = True) -> Piece:
@@ -118,18 +122,18 @@ async def fetch_each(
     slots = asyncio.Semaphore(FETCHES_AT_ONCE if load is None and value_bytes_max is None else PAGE_FETCHES_AT_ONCE)
 
     async def read(target: FetchTarget) -> None:
-        read_to = 0
+        read_to, only = 0, set(offsets[target])
         for offset in (offset for offset in offsets[target] if offset >= read_to):
             try:
                 async with slots:
                     piece = await fetch(
-                        shell, target, offset, committed=committed, bytes_max=bytes_max, wait_ms=wait_ms
+                        shell, target, offset, committed=committed, bytes_max=bytes_max, wait_ms=wait_ms, only=only
                     )
             except CorgiError as error:
                 if error.code != "offset-out-of-range":
                     raise
             else:
-                for message in [one for one in piece.messages if (one.partition, one.offset) in found]:
+                for message in piece.messages:
                     kept = found[message.partition, message.offset] = _cut(message, value_bytes_max)
                     if load is not None:
                         load.add(size_of(kept))
@@ -156,7 +160,9 @@ def _retryable(answer: WireMessage) -> CorgiError | None:
     return error if error is not None and error.retryable else None
 
 
-def _messages(target: FetchTarget, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
+def _messages(
+    target: FetchTarget, offset: int, payload: bytes, lengths: tuple[int, ...], only: Container[int] | None
+) -> list[Message[bytes]]:
     """Decode the batches, skipping messages before ``offset``."""
     found: list[Message[bytes]] = []
     at = 0
@@ -164,7 +170,7 @@ def _messages(target: FetchTarget, offset: int, payload: bytes, lengths: tuple[i
         batch = memoryview(payload)[at : at + length]
         at += length
         for one in iter_batch(batch):
-            if one.offset >= offset:
+            if one.offset >= offset and (only is None or one.offset in only):
                 headers = tuple(one.headers) if one.headers else ()
                 message = Message(target.name, target.partition, one.offset, one.timestamp, one.key, one.value, headers)
                 found.append(message)

@@ -84,12 +84,14 @@ class JobLists(Service):
         visible = self._led.visible_set(consumers.part, consumers.name)
         state, now_ms = message.exact or message.state, consumers.elapsed_ms() if message.exact else None
         candidates: Iterable[int] = _candidates(consumers, visible, state, message.first)
-        if continuing and state == "running":
+        if message.among:
+            log = consumers.part.log
+            stored = [offset for offset in message.among if log.start <= offset < log.end and not visible.has(offset)]
+            candidates = message.among if state == "running" else stored
+        elif continuing and state == "running":
             acknowledged = sorted([offset for offset in continuing if offset >= message.first])
             candidates = (offset for offset, _ in groupby(merge(candidates, acknowledged)))
         for examined, offset in enumerate(map(Offset, candidates)):
-            if message.only_first and offset > message.first:
-                break
             if examined >= EXAMINED_MAX or len(jobs) >= message.limit:
                 return tuple(jobs), offset
             if offset in continuing:
