@@ -51,6 +51,17 @@ def after_an_outlier(batches: int) -> Partition:
     return part
 
 
+def test_lookup_decodes_no_record_after_its_match(monkeypatch) -> None:
+    part, decoded, iter_batch = Partition(), [], time_lookups.iter_batch
+    part.put(*[(b"%d" % number, b"", 100 + number) for number in range(500)])
+
+    def counted(*arguments, **options):
+        return (decoded.append(one) or one for one in iter_batch(*arguments, **options))
+
+    monkeypatch.setattr(time_lookups, "iter_batch", counted)
+    assert (find(part, 102), len(decoded)) == ((2, 102), 3)
+
+
 def test_lookup_passes_a_batch_whose_match_was_compacted() -> None:
     part = Partition()
     part.put((b"a", b"", 100), (b"b", b"", 110))

@@ -25,7 +25,7 @@ from corgi.base.errors import OK, OVERLOADED, TIMEOUT, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.limits import KIB
 from corgi.base.ports import ClientSession
-from corgi.base.records import read_batch
+from corgi.base.records import iter_batch
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.delivery.reads import slots_after
@@ -265,15 +265,16 @@ class _Search:
             return Found(OK, Offset(max(entry.base_offset, log.start)), entry.max_timestamp)
         return Found(log.why_ended[0])
 
-    def _times(self, entry: Entry, batch: memoryview) -> list[tuple[Offset, int]]:
-        """Return the offset and timestamp of each of the batch's records from the log start on."""
+    def _times(self, entry: Entry, batch: memoryview) -> Iterator[tuple[Offset, int]]:
+        """Yield the offset and timestamp of the batch's records from the log start on. Each is decoded only then."""
         header, start = parse_header(batch), self._log.start
-        try:
-            records = read_batch(batch, checked=True)
-        except CorgiError:
-            return [(Offset(max(entry.base_offset, start)), header.max_timestamp)]
         shift = entry.base_offset - header.base_offset
-        return [(Offset(one.offset + shift), one.timestamp) for one in records if one.offset + shift >= start]
+        try:
+            for one in iter_batch(batch, checked=True):
+                if one.offset + shift >= start:
+                    yield Offset(one.offset + shift), one.timestamp
+        except CorgiError:
+            yield Offset(max(entry.base_offset, start)), header.max_timestamp
 
     def _learn(self, position: Offset, bound_ms: int) -> None:
         log = self._log
