@@ -32,6 +32,7 @@ from model.jobs.publishing import (
     Request,
     SubmitBatch,
     SubmitManyBatches,
+    SubmitUnique,
 )
 from model.jobs.records import HOURLY, OTHER
 from model.jobs.run import JobRun
@@ -787,4 +788,25 @@ def test_dropped_redelivery_does_not_use_the_rate(seed):
         seed=seed,
         features=["results", "two_groups"],
         partitions=1,
+    )
+
+
+def test_job_that_is_too_old_stays_withheld_when_its_batch_joins_a_chunk():
+    JobRun.check(
+        SubmitUnique(job=1, delay_s=14.0),
+        Publish(job=3, key="b", submit=True, delay_s=36000.0),
+        Publish(job=5),
+        StartWorker(worker=6, kind="typed"),
+        FireTimer(job=3),
+        Finish(job=3, verdict="cyclic"),
+        Together(first=Configure(limit="key_concurrency", value=2), second=RetryLetter(job=3)),
+        Alter(setting="queue_age_ms", value=16000),
+        Outage(kind="lost majority"),
+        SubmitUnique(job=25, key="c"),
+        Publish(job=66),
+        Configure(limit="key_rate", value=HOURLY),
+        SubmitUnique(job=69, key="c"),
+        Finish(job=1, verdict="retry"),
+        seed=910093,
+        features=["chunks", "results"],
     )

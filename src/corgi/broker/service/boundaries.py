@@ -42,8 +42,11 @@ class Boundaries:
         self._wanted: dict[PartitionLog, tuple[PaxosGroup, Offset]] = {}  # in the order of their first request
         self._read_at = 0.0
 
-    def since(self, group: PaxosGroup, log: PartitionLog, since_ms: int, now_ms: int) -> Offset:
-        """Return the offset of the first batch that is not older than ``since_ms``, as ``find_since`` defines it."""
+    def since(self, group: PaxosGroup, log: PartitionLog, since_ms: int, now_ms: int, known: int = 0) -> Offset:
+        """Return the offset of the first batch that is not older than ``since_ms``, as ``find_since`` defines it.
+
+        ``known`` is the result for an earlier time, which stands in for a directory that has not arrived.
+        """
         timeline = group.machine.timeline
         i = log.find_since(since_ms, now_ms, timeline)
         if i == log.count:
@@ -53,7 +56,7 @@ class Boundaries:
             return entry.base_offset
         directory = self._directory(group, log, entry)
         if directory is None:
-            return entry.base_offset
+            return Offset(known) if entry.base_offset < known < entry.end_offset else entry.base_offset
         number = directory.find_time(since_ms)
         slot, times = timeline.since(since_ms), directory.times
         if times[0] < 0 and (stored := _stored_since(directory, 0, slot)) < directory.count and times[stored] < 0:

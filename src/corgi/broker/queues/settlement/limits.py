@@ -89,6 +89,7 @@ class Limits(Service):
         self._limited: dict[str, TopicId] = {}
         self._begun = False
         self._checks: dict[GroupConsumers, _Checks] = {}
+        self._young: dict[PartitionLog, tuple[int, int]] = {}  # the last time and offset of the age limit
         self._overdue: dict[PartitionLog, Offset] = {}  # where retention wants each held partition to start
         self._check_at = 0.0
         led.when_ended.append(self._ended)
@@ -175,6 +176,7 @@ class Limits(Service):
 
     def _ended(self, part: Partition, _error: int, _text: str) -> None:
         self._overdue.pop(part.log, None)
+        self._young.pop(part.log, None)
         for work in part.works.values():
             self._forget(work)
 
@@ -222,7 +224,10 @@ class Limits(Service):
             return Offset(0)
         group, now_ms = self._host.groups[part.group], self._deletion_ms()
         self._boundaries.since(group, part.log, now_ms - max(age_ms - READ_AHEAD_MS, 0), now_ms)  # for later checks
-        return self._boundaries.since(group, part.log, now_ms - age_ms, now_ms)
+        since_ms, (earlier_ms, known) = now_ms - age_ms, self._young.get(part.log, (0, 0))
+        young = self._boundaries.since(group, part.log, since_ms, now_ms, known if earlier_ms <= since_ms else 0)
+        self._young[part.log] = since_ms, young
+        return young
 
     def _withhold_old(self, work: GroupConsumers) -> None:
         """Keep a new leader from delivering, before its first check, what its predecessor had withheld."""
