@@ -12,7 +12,7 @@ import pytest
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
-from corgi.client.publish import timers
+from corgi.client.publish.gathering import Gatherer
 
 pytestmark = pytest.mark.long
 
@@ -55,15 +55,15 @@ async def test_messages_come_when_they_are_due_and_not_before(virtual_cluster, m
 async def test_concurrent_messages_of_a_key_keep_their_order_when_requests_are_reordered(
     virtual_cluster, mq: corgi.Corgi, name: str, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask_for, late = timers.ask_for, set[bytes]()
+    send, late = Gatherer.send, set[bytes]()
 
-    async def sometimes_late(shell: Any, message: Any, *arguments: Any, **options: Any) -> Any:
-        if message.id[0] % 3 == 0 and message.id not in late:
-            late.add(message.id)
+    async def sometimes_late(gatherer: Gatherer, item: Any, timeout_s: float) -> Any:
+        if item.request.id[0] % 3 == 0:
+            late.add(item.request.id)
             await mq.topics.offsets(name)  # a round trip, in which later requests overtake this one
-        return await ask_for(shell, message, *arguments, **options)
+        return await send(gatherer, item, timeout_s)
 
-    monkeypatch.setattr(timers, "ask_for", sometimes_late)
+    monkeypatch.setattr(Gatherer, "send", sometimes_late)
     when: dict[str, Any] = (
         {"delay": "50ms"} if how == "delay" else {"deliver_at": int(virtual_cluster.wall() * 1000) + 200}
     )

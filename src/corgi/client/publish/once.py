@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -76,7 +76,7 @@ async def publish_in_order(
     """
     shell, route = gatherer.shell, await route_of(gatherer.shell, topic_name(topic))
     by_partition: dict[int, list[Item]] = {}
-    positions: dict[Hashable, int] = {}
+    positions: dict[int, int] = {}  # by the identity of an item
     invalid: tuple[int, CorgiError] | None = None
     for position, (fields, once) in enumerate(messages):
         try:
@@ -85,11 +85,11 @@ async def publish_in_order(
             invalid = position, error
             break
         by_partition.setdefault(item.request.partition, []).append(item)
-        positions[item.request] = position
+        positions[id(item)] = position
 
     def ended(item: Item, outcome: PublishOnceReply | CorgiError) -> None:
         result = outcome if isinstance(outcome, CorgiError) else _result(timers, topic, item.request.partition, outcome)
-        report(positions[item.request], result)
+        report(positions[id(item)], result)
 
     timeout_s = shell.options.publish_timeout_s
     await gather_writes([gatherer.send_in_order(items, timeout_s, ended) for items in by_partition.values()])
