@@ -96,15 +96,13 @@ class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
         count = sum([len(flow.entries) for flow in self.flows])
         check_range("the number of entries", count, 0, 0 if self.wait_ms else ENTRIES_PER_REQUEST)
         for flow in self.flows:
-            _check_token(flow.token)
-            check_range("an offset", flow.offset, 0, I64)
-            check_range("known", flow.known, 0, I64)
-            check_range("attempt", flow.attempt, 1, I64)
-            check_range("awaits", flow.awaits, 0, STEPS_MAX)
+            is_in_range = 0 <= flow.offset <= I64 and 0 <= flow.known <= I64 and 1 <= flow.attempt <= I64
+            if not (is_in_range and len(flow.token) == TOKEN_CHARACTERS and 0 <= flow.awaits <= STEPS_MAX):
+                raise CorgiError("invalid-argument", "a flow's token, offset, known, attempt or awaits is out of range")
             begins = bool(flow.entries) and flow.entries[0].kind == EntryKind.BEGINNING  # then its unread values follow
-            allowed = (EntryKind.SENT,) if begins else _WRITTEN_BY_WORKERS
-            if any(entry.kind not in allowed for entry in flow.entries[begins:]):
-                raise CorgiError("invalid-argument", "a worker cannot write this kind of entry")
+            for entry in flow.entries[begins:]:
+                if entry.kind not in ((EntryKind.SENT,) if begins else _WRITTEN_BY_WORKERS):
+                    raise CorgiError("invalid-argument", "a worker cannot write this kind of entry")
 
 
 class UpdateFlowsReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -2,7 +2,9 @@
 
 import asyncio
 import gc
-from contextlib import contextmanager
+import os
+import sys
+from contextlib import contextmanager, suppress
 
 import pytest
 from app_support import app_of, until_state, working
@@ -82,6 +84,36 @@ async def test_passed_on_values_are_freed_without_the_garbage_collector(virtual_
         with copies_in_cycles(text) as found:
             for _ in range(3):
                 await (await report.submit(text)).result()
+    assert not found
+
+
+@pytest.mark.parametrize("ending", ["failed child", "timeout", "suspension", "saga"])
+async def test_values_of_a_flow_are_freed_without_the_garbage_collector(virtual_cluster, ending):
+    app, text = app_of(virtual_cluster), f"a value before a {ending}"
+
+    async def echo(value: str) -> str:
+        return value
+
+    @app.job(attempts=1)
+    async def fail() -> None:
+        raise ValueError
+
+    @app.job()
+    async def flow(title: str, job: corgi.Context) -> None:
+        value = await job.step("title", echo, title)
+        with suppress(corgi.JobFailed, TimeoutError):
+            if ending == "saga":
+                async with job.saga() as saga:
+                    await saga.step("book", echo, value, undo=echo)
+            elif ending == "failed child":
+                await job.call("child", fail)
+            else:
+                await job.wait_for("never", str, timeout="1ms" if ending == "timeout" else "2s")
+
+    async with working(app):
+        await (await flow.submit("")).result()
+        with copies_in_cycles(text) as found:
+            await (await flow.submit(text)).result()
     assert not found
 
 
@@ -226,6 +258,32 @@ async def test_steps_of_one_batch_share_a_search(virtual_cluster, monkeypatch):
     monkeypatch.setattr(KeySearch, "newest", lambda *arguments: searches.append(1) or newest(*arguments))
     assert {step.name for step in (await job.status()).steps} == set(map(str, range(30)))
     assert len(searches) < 10
+
+
+@pytest.mark.virtual_cluster(nodes=1)
+async def test_calls_per_step(virtual_cluster):
+    """Count the calls of the code for flows, in the worker and the node."""
+    app, calls, folder = app_of(virtual_cluster), [], f"{os.sep}flows{os.sep}"
+
+    def called(frame, event, _):
+        if event == "call" and folder in frame.f_code.co_filename:
+            calls.append(1)
+
+    @app.job()
+    async def chain(job: corgi.Context) -> None:
+        for number in range(20):
+            await job.step(str(number), same, number)
+
+    async with working(app):
+        await (await chain.submit()).result()
+        before = sys.getprofile()
+        sys.setprofile(called)
+        try:
+            for job in await asyncio.gather(*[chain.submit() for _ in range(32)]):
+                await job.result()
+        finally:
+            sys.setprofile(before)
+    assert len(calls) / (32 * 20) < 85
 
 
 async def test_new_flow_is_searched_for_once(virtual_cluster, monkeypatch):

@@ -41,11 +41,14 @@ class Saga:
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         actions, self._actions = self._actions or [], None
-        if self._open is not None:
-            await self._open.end(error)
-        elif error is not None:  # a direct call has no later attempt
-            for action in [one for one in reversed(actions) if not one.is_refused]:
-                await action.undo(action.undo_name)
+        try:
+            if self._open is not None:
+                await self._open.end(error)
+            elif error is not None:  # a direct call has no later attempt
+                for action in [one for one in reversed(actions) if not one.is_refused]:
+                    await action.undo(action.undo_name)
+        finally:
+            actions.clear()  # they refer to this object, and that cycle would keep their arguments
 
     @overload
     async def step[*A, R](

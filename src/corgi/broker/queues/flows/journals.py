@@ -269,7 +269,7 @@ class Journals:
                 wake = head.wake and (0 if self.watched.is_done(token, head.wake) else head.wake)
                 head = round_.heads[token] = replace(head, version=head.version + 1, wake=wake)
             round_.records.append((token, None if head is None else encode(head), (), round_.now_ms))
-            was, watched = old and old.watched, head and head.watched
+            was, watched = old.watched if old else None, head.watched if head else None
             if (either := watched or was) is not None and (was != watched or token in self.unwritten):
                 round_.rewatched[token] = was
                 if either.bucket not in buckets:
@@ -316,7 +316,8 @@ class Journals:
             if head is not None or token in read:
                 self._heads[token] = head
         for token, was in round_.rewatched.items():
-            if was != (watched := (head := round_.heads[token]) and head.watched):
+            head = round_.heads[token]
+            if was != (watched := head.watched if head else None):
                 self.watched.replace(token, was, watched)
         if len(self._heads) > 2 * CACHED_HEADS:
             self._heads = dict(list(self._heads.items())[-CACHED_HEADS:])

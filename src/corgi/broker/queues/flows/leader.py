@@ -64,7 +64,8 @@ class FlowLeader:
         self._tools = tools
         self._part = journals.part
         self._inbox = Inbox(journals)
-        self._idle: list[Future[None]] = []
+        self._idle: dict[Future[None], Callable[[], bool]] = {}  # each with the test for its work
+        self._is_waking = False
         self._seen_offsets = (-1, -1)
         self._seen_settled: Settled | None = None
         self._woken = 0
@@ -84,7 +85,7 @@ class FlowLeader:
         driver.spawn(self._repeat(lambda: bool(watched.waking), self._wake_jobs))
         driver.spawn(self._repeat(lambda: bool(watched.unread), self._check_unread))
         driver.spawn(self._repeat(lambda: bool(watched.cancelling), self._cancel_jobs))
-        driver.spawn(self._repeat(self._start_finishing, self._pause))
+        driver.spawn(self._finish_jobs())
         driver.spawn(self._sweep())
         await self.journals.run()
 
@@ -104,32 +105,41 @@ class FlowLeader:
             self._wake_duties()
 
     def _wake_duties(self) -> None:
-        idle, self._idle = self._idle, []
-        for duty in idle:
-            duty.finish()
+        if not self._is_waking:
+            self._is_waking = True
+            self._tools.host.later(self._wake_due)  # the other services first learn of the change
+
+    def _wake_due(self) -> None:
+        self._is_waking, has_ended = False, self.journals.refusal() is not None
+        for duty, has_work in list(self._idle.items()):
+            if has_ended or has_work():
+                duty.finish()
 
     async def _repeat(self, has_work: Callable[[], bool], work: Callable[[], Awaitable[None]]) -> None:
         with self._tools.host.driver.only_while(self.journals.refusal):
             while True:
-                await end_of_iteration(self._tools.host)  # the other services first learn of the change
+                await end_of_iteration(self._tools.host)
                 if not has_work():
-                    await self._next_change()
+                    await self._next_change(has_work)
                 elif await failure_of(work()):
                     await self._pause()
 
-    def _next_change(self) -> Future[None]:
-        self._idle = [duty for duty in self._idle if not duty.done]
-        self._idle.append(Future())
-        return self._idle[-1]
+    def _next_change(self, has_work: Callable[[], bool] = lambda: True) -> Future[None]:
+        self._idle = {duty: test for duty, test in self._idle.items() if not duty.done}
+        self._idle[changed := Future[None]()] = has_work
+        return changed
 
     async def _pause(self) -> None:
         await self._tools.sleeps.sleep(RETRY_S)
 
-    def _start_finishing(self) -> bool:
-        """The portions run by themselves, so this leaves no work."""
-        results = results_beside(self._tools.host, self._part.group, self._part.log)
-        self.finisher.start(0 if results is None else results.end, self._wake_duties)
-        return False
+    async def _finish_jobs(self) -> None:
+        """The portions run by themselves, so this never waits for work."""
+        with self._tools.host.driver.only_while(self.journals.refusal):
+            await end_of_iteration(self._tools.host)
+            while True:
+                results = results_beside(self._tools.host, self._part.group, self._part.log)
+                self.finisher.start(0 if results is None else results.end, self._wake_duties)
+                await self._next_change()
 
     async def _sweep(self) -> None:
         tools = self._tools

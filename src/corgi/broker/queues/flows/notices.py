@@ -23,6 +23,7 @@ from corgi.broker.queues.flows import edits, records
 from corgi.broker.queues.flows.journals import RECORD_BYTES, ROUND_WEIGHT, Journals, Round
 from corgi.broker.queues.flows.records import NOTICE_PREFIX, Head, Notice, decoded
 from corgi.broker.queues.flows.steps_topics import StepsTopics
+from corgi.broker.queues.flows.watch_list import flip
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.fence import Unfenced
@@ -36,6 +37,7 @@ Reports = Callable[[Partition, Sequence[JobQuery]], Awaitable[Sequence[JobReport
 Destination = tuple[str, int]  # the topic of the jobs, and a partition
 Leading = Callable[[TopicId, int], Journals | None]  # the journals of a partition, if this node writes them
 RETRY_S = 0.25
+MARK_S = 0.02
 FINISHING_MAX = 5_000  # jobs, including those that wait to try again
 NOTICES_PER_COMMAND = 500
 _CANCELS_CHILDREN = (Reason.CANCELLED, Reason.PURGED)
@@ -102,6 +104,7 @@ class Finisher:
         self._journals = journals
         self._part = journals.part
         self._finishing: dict[bytes, int] = {}  # with the offset in the results topic before which its result is not
+        self._known: dict[int, int] = {}  # a bit for each of their offsets
         self._results_from = 0  # the results of the watched jobs that have not been seen to end follow this offset
 
     @property
@@ -117,6 +120,7 @@ class Finisher:
         """Begin to finish the jobs that have ended. ``then`` is called after each portion."""
         while len(self._finishing) < FINISHING_MAX and (jobs := self._ended()):
             self._finishing |= dict.fromkeys(jobs, self._results_from)
+            flip(self._known, set(jobs.values()))
             self._host.driver.spawn(self._finish_portion(jobs, then))
         if len(self._finishing) < FINISHING_MAX and not self._journals.watched.unlocated:
             self._results_from = results_end
@@ -144,7 +148,7 @@ class Finisher:
 
     def _ended(self) -> dict[bytes, int]:
         part = self._part
-        ended = self._journals.watched.ended(self._journals.settled(), part.log.start, part.log.end)
+        ended = self._journals.watched.ended(self._journals.settled(), part.log.start, part.log.end, self._known)
         return dict(islice((job for job in ended if job[0] not in self._finishing), JOBS_MAX))
 
     async def _finish_portion(self, jobs: dict[bytes, int], then: Callable[[], object]) -> None:
@@ -153,6 +157,7 @@ class Finisher:
                 await self._sleeps.sleep(RETRY_S)
             for token in jobs:
                 del self._finishing[token]
+            flip(self._known, set(jobs.values()))
             then()
 
     async def _finish(self, jobs: dict[bytes, int]) -> None:
@@ -171,6 +176,8 @@ class Finisher:
                 if await failure_of(sending):
                     left |= {token for token, _ in outgoing[destination]}
             done = {token: offset for token, offset in jobs.items() if token not in left}
+            # Nothing waits for these marks, so those of several portions share a round.
+            await self._sleeps.sleep(MARK_S - self._host.clock.now() % MARK_S)
             await self._journals.change(done, partial(self._mark_finished, done))
         if left:
             raise CorgiError("unsettled", "some endings are not final, or their notices are not stored")

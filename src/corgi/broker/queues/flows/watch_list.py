@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from corgi.broker.queues.flows.records import Watched
 from corgi.core.state.settled import Settled
 
 BLOCK = 1 << 13  # offsets that are compared with the settled set in one operation
+
+
+def flip(blocks: dict[int, int], offsets: Iterable[int]) -> None:
+    """Invert the bits of these offsets, which are stored by the number of their block."""
+    for offset in offsets:
+        if bits := blocks.pop(offset // BLOCK, 0) ^ 1 << offset % BLOCK:
+            blocks[offset // BLOCK] = bits
 
 
 class WatchList:
@@ -82,12 +89,12 @@ class WatchList:
         del self.unread[token], self.woken[token]
         self.waking[token] = self._by_token[token]
 
-    def ended(self, settled: Settled, start: int, end: int) -> Iterator[tuple[bytes, int]]:
-        """Yield the token and the offset of each job that is settled, or is outside its log."""
+    def ended(self, settled: Settled, start: int, end: int, known: Mapping[int, int]) -> Iterator[tuple[bytes, int]]:
+        """Yield the token and the offset of each job that is settled or outside its log, except the ``known`` bits."""
         for number, bits in self._blocks.items():
             first = number * BLOCK
             stored = (1 << min(max(end - first, 0), BLOCK)) - (1 << min(max(start - first, 0), BLOCK))
-            over = bits & (settled.bits(first, BLOCK) | ~stored)
+            over = bits & (settled.bits(first, BLOCK) | ~stored) & ~known.get(number, 0)
             while over:
                 lowest = over & -over
                 offset = first + lowest.bit_length() - 1
@@ -103,10 +110,8 @@ class WatchList:
             index.pop(token, None)
         if stored is None or stored.offset < 0:
             return
-        tokens, number = self._tokens[stored.offset], stored.offset // BLOCK
+        tokens = self._tokens[stored.offset]
         tokens.remove(token)
         if not tokens:
             del self._tokens[stored.offset]
-            self._blocks[number] ^= 1 << stored.offset % BLOCK
-            if not self._blocks[number]:
-                del self._blocks[number]
+            flip(self._blocks, [stored.offset])

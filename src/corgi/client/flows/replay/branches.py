@@ -108,8 +108,10 @@ class Branches:
         self.changed()
 
     def close(self) -> None:
+        """Drop the references to the flow and to the branches, whose cycles would keep the function's values."""
         self.changed = self.ended = _nothing
         self.watcher = self.root.task = None
+        self.root, self.live, self._foreign = Branch(_ENDED, None), {}, {}
 
 
 class Watched(Coroutine[Any, Any, Any]):
@@ -205,3 +207,6 @@ def _plain_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any)
 
 def _nothing(*_: object) -> None:
     pass
+
+
+_ENDED = Branches()

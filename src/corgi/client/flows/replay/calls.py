@@ -83,7 +83,10 @@ class _Calling:
         if failure := next((one for one in results if isinstance(one, JobFailed)), None):
             flow.fail(operation, failure if raises else None, seal=self._seal)
             if raises:
-                raise failure
+                try:
+                    raise failure
+                finally:
+                    del failure, results, ended  # its traceback keeps this frame
         return results
 
     def _check_stored(self) -> None:

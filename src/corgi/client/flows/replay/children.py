@@ -86,6 +86,8 @@ class Children:
         self._first_token = flows.token_of_life(first_token(job, journal.token), journal.life)
         self._callers = [*callers_of(job, journal.token), self._parent]
         self._shares_requests = bool(journal.format)  # Until level 11: a node may know only one parent.
+        self._own_token = journal.own_token
+        self._records: dict[bytes, tuple[Message[bytes], RecordFields]] = {}  # by token, each after its argument
         self._name = name
         self._call = call
         held = (job.header(job_results.HELD_KEYS) or b"").split()
@@ -122,7 +124,8 @@ class Children:
                     f"the call {self._name!r} would wait forever behind its caller, which has the key {job.key!r:.100}"
                 )
                 raise StepError("invalid-step", f"{text} in {call.topic}", hint="give the child another key, or none")
-            if size_of(self._record(position, self._parent.token)) + HEADER_BYTES > route.batch_bytes_max:
+            token = flows.child_token(self._own_token, self._name, generation, position)
+            if size_of(self._record(position, token)) + HEADER_BYTES > route.batch_bytes_max:
                 text = f"an argument of the call {self._name!r} exceeds {route.batch_bytes_max} bytes"
                 raise StepError("record-too-large", text)
             keyless = (first + position if job.partition < 0 else job.partition) % route.partitions
@@ -158,6 +161,7 @@ class Children:
             if not reply.offsets:
                 return None
             offsets |= zip(records, reply.offsets, strict=True)
+        self._records = {}
         return offsets
 
     async def _forget(self, route: TopicRoute) -> bool:
@@ -197,7 +201,13 @@ class Children:
             yield partition, records, max(size / bytes_max, len(records) / CHILDREN_PER_REQUEST)
 
     def _record(self, position: int, token: bytes) -> RecordFields:
-        call, job = self._call, self._call.jobs[position]
+        job = self._call.jobs[position]
+        if token not in self._records or self._records[token][0] is not job:
+            self._records[token] = job, self._new_record(job, position, token)
+        return self._records[token][1]
+
+    def _new_record(self, job: Message[bytes], position: int, token: bytes) -> RecordFields:
+        call = self._call
         headers = with_current_trace(job_headers(following(job.headers, call.topic), call.priority, None)) or []
         headers = [header for header in headers if header[0] not in (flows.FIRST_TOKEN, CALLERS)]
         headers.append(callers_header(self._callers, token))

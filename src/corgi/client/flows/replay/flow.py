@@ -23,10 +23,11 @@ from corgi.base.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.flows.replay import older_code
 from corgi.client.flows.replay.branches import Branch, Branches, outside_branches
 from corgi.client.flows.replay.errors import StepError, as_final, leaves
-from corgi.client.flows.replay.idleness import EndedIdleness, Idleness
+from corgi.client.flows.replay.idleness import LINGERING_ENTRIES, EndedIdleness, Idleness
 from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
 from corgi.client.flows.replay.lingering import LINGER_S
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
@@ -91,6 +92,7 @@ class Flow:
         attempt: Attempt,
         branches: Branches,
         task: asyncio.Task[None] | None,
+        policy: RetryPolicy,
     ) -> None:
         self.updates = updates
         self.job = cast("Delivered[bytes]", attempt.copy)
@@ -110,6 +112,7 @@ class Flow:
         self._runner = runner
         self._attempt = attempt
         self._task = task
+        self._policy = policy
         self._idleness: Idleness | EndedIdleness = Idleness(self, updates, runner, attempt)
         self.turns = Turns(self._loop, branches, self.journal, self._is_reached, self._idleness)
         self._setbacks = Setbacks()
@@ -259,9 +262,15 @@ class Flow:
             await self.turns.wait(operation.branch, wait, left_ms / 1000 + 0.001)
 
     async def linger(self, operation: Operation, topic: str, missing: Callable[[], int]) -> None:
-        """Wait briefly for the outcomes of children in this topic, if they have usually come in time."""
-        lingering, may_linger = self.updates.lingering, self.journal.format and self._runner.may_linger(self._attempt)
-        if may_linger and missing() and lingering.is_promising(self.job.topic, topic):
+        """Wait briefly for the outcomes of children in this topic, if they have usually come in time.
+
+        The worker's death would cost an attempt meanwhile, so a flow that is quickly replayed does not risk its last.
+        """
+        journal, lingering = self.journal, self.updates.lingering
+        is_last = not self._policy.allows(max(self.job.attempt - journal.forgiven, 1) + 1)
+        if not journal.format or (is_last and journal.count < LINGERING_ENTRIES):  # Until level 11: nodes may not wait
+            return
+        if missing() and self._runner.may_linger(self._attempt) and lingering.is_promising(self.job.topic, topic):
             await self.turns.wait(operation.branch, Wait(missing, inf, has_children=True, lingers=True), LINGER_S)
             lingering.note_outcome(self.job.topic, topic, is_vain=missing() > 0)
 
@@ -537,7 +546,6 @@ class Flow:
         self._idleness = EndedIdleness()
         self.turns.detach(self._idleness)
         self._setbacks.clear()
-        self.branches.close()
         self._task = self.failure = self.turns.stopper = None
         self._latest, self._unreceived = {}, {}
         if self._noting is not None:

@@ -28,7 +28,7 @@ RECHECK_S = 86_400.0  # after which a caller checks that its children still exis
 FOLLOW_PAUSE_S = 0.05
 UNANSWERED_PAUSE_S = 1.0  # between two requests that have brought no news
 LEND_AFTER_S = 0.05  # a branch between two steps need not compete for its slot
-LINGERING_ENTRIES = 32  # a shorter journal is replayed quickly, so its flow does not linger for a sleep
+LINGERING_ENTRIES = 32  # a shorter journal is replayed quickly
 
 
 class IdleFlow(Protocol):

@@ -63,7 +63,7 @@ class Steps:
         if self._flow is None:
             worker = self._worker
             task = None if self._in_thread else self._attempt.task
-            self._flow = Flow(worker.updates, worker.runner, self._attempt, self.branches, task)
+            self._flow = Flow(worker.updates, worker.runner, self._attempt, self.branches, task, self._policy)
             if Worker.on_flow is not None:
                 Worker.on_flow(self._flow)
         return self._flow
@@ -123,6 +123,7 @@ class Steps:
                 if self.is_last() and _owes_undoing(flow):
                     self._message.forgiven += 1  # the admission of one more attempt begins the undoing
                 flow.end(is_postponed=self.is_waiting)
+            self.branches.close()
         if flow is None or flow.interruption is None:
             return returned
         if self._worker.runner.is_interrupted(self._attempt):

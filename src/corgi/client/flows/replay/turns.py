@@ -176,7 +176,8 @@ class Turns:
 
     def close(self) -> None:
         if not self.is_closed:
-            self.last_waits = tuple(self.waits.values())
+            # Their functions would keep the flow's values in a reference cycle.
+            self.last_waits = tuple([wait._replace(missing=wait.missing and int) for wait in self.waits.values()])
         self.is_closed = True
         self._end_patience()
         for future in list(self._parked):
@@ -288,7 +289,8 @@ class Turns:
         return bool(patches)
 
     def _rest(self) -> None:
-        is_proven = shape_of(self._branches) is Shape.PARKED
+        lingers = any(wait.lingers for wait in self.waits.values())
+        is_proven = not lingers and shape_of(self._branches) is Shape.PARKED
         if self.waits or not is_proven:
             self._idleness.idle(is_proven=is_proven)
             return

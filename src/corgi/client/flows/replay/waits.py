@@ -42,7 +42,10 @@ async def wait_for(flow: Flow, name: str, type_: ValueType, timeout_ms: Callable
             return received[1]
         error = WaitTimeoutError(f"no value for {name!r} was sent within {waiting.begun.number / 1000:g} s")
         flow.fail(operation, error)
-        raise error
+        try:
+            raise error
+        finally:
+            del error  # its traceback keeps this frame
 
 
 class Mailbox:
