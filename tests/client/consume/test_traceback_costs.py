@@ -5,6 +5,7 @@ import traceback
 
 import pytest
 
+from corgi import CorgiError
 from corgi.client.consume import tracebacks
 from corgi.client.consume.tracebacks import log_exception, traceback_of
 
@@ -56,6 +57,33 @@ def test_text_matches_the_standard_library(function, caplog):
         log_exception(logger, logging.ERROR, error, "job %d", number)
         assert traceback_of(error) == expected.rstrip()
         assert caplog.text.endswith(f"job {number}\n{expected}")
+
+
+class UnprintableError(Exception):
+    def __str__(self):
+        raise ValueError
+
+
+def noted():
+    error = ValueError("text")
+    error.add_note("a note")
+    return error
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        ValueError, lambda: KeyError("two\nlines"), lambda: OSError(2, "absent"), lambda: ValueError("two\nlines\n"),
+        UnprintableError, noted, lambda: CorgiError("timeout"), lambda: SyntaxError("bad", ("file", 1, 2, "a b")),
+        lambda: AttributeError("absent", name="uper", obj=""),
+    ],
+)  # fmt: skip
+def test_last_line_matches_the_standard_library(make):
+    def fail(_):
+        raise make()
+
+    error = raised(fail, 0)
+    assert traceback_of(error) == "".join(traceback.format_exception(error)).rstrip()
 
 
 async def test_failed_attempts_format_no_frame_again(mq, name, monkeypatch, caplog):

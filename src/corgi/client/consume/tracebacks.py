@@ -17,6 +17,7 @@ FRAMES_MAX = 50  # the innermost ones of each exception
 STACKS_MAX = 256
 # Modules that are not the application. Paths in the simulator's letters would make its runs differ between machines.
 _RUNNERS = ("corgi.client.", "corgi.contrib.", "corgi.lab.sim.", "concurrent.futures.")
+_SPECIAL = (BaseExceptionGroup, SyntaxError, AttributeError, ImportError, NameError)  # with members, or suggestions
 _FORMAT_EXCEPTION = logging.Formatter.formatException
 _stacks: dict[tuple[object, ...], _Stack] = {}
 
@@ -80,6 +81,8 @@ def _parts(error: BaseException, limit: int | None) -> list[str]:
     if (frames := _application_frames(error)) is None:
         return []
     try:
+        if (line := _plain_line(error)) is not None:
+            return ["Traceback (most recent call last):\n", *_stack_of(frames, limit).format(), line]
         whole = TracebackException(type(error), error, frames, limit=0, compact=True)
         pending: list[tuple[TracebackException, BaseException]] = [(whole, error)]
         while pending:
@@ -94,6 +97,23 @@ def _parts(error: BaseException, limit: int | None) -> list[str]:
         return list(whole.format())
     except Exception:  # noqa: BLE001 - the application's attributes, such as __notes__
         return []
+
+
+def _plain_line(error: BaseException) -> str | None:
+    """Return the line that ends a traceback, or None if the error has causes, notes or a format of its own."""
+    if error.__cause__ is not None or error.__context__ is not None or hasattr(error, "__notes__"):
+        return None
+    kind = type(error)
+    if isinstance(error, _SPECIAL) or type(kind.__module__) is not str:
+        return None
+    try:
+        text = str(error)
+    except Exception:  # noqa: BLE001 - the application's __str__
+        return None
+    name = (
+        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    )
+    return f"{name}: {text}\n" if text else f"{name}\n"
 
 
 def _stack_of(frames: TracebackType | None, limit: int | None) -> _Stack:
