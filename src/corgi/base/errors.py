@@ -328,6 +328,19 @@ def reworded(error: CorgiError, message: str = "", *, hint: str = "") -> CorgiEr
     return CorgiError(error.code, message or error.message, hint=hint or error.hint, in_doubt=error.in_doubt)
 
 
+def without_tracebacks[E: BaseException](error: E) -> E:
+    """Remove the tracebacks of an error and its causes, before it is kept as a value.
+
+    A traceback holds the variables of all its callers. If one of them holds the error, that is a reference cycle.
+    """
+    pending: list[BaseException | None] = [error]
+    while pending:
+        if (one := pending.pop()) is not None and one.__traceback__ is not None:
+            one.__traceback__ = None
+            pending += (one.__cause__, one.__context__)
+    return error
+
+
 def write_error(error: CorgiError, *, in_doubt: bool) -> CorgiError:
     """Return the error that ends a write (ADR 81). ``error`` is its last failure.
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from corgi import Corgi, Message
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.limits import MIB
 from corgi.gateway.messages import StoredMessage, to_json
 from corgi.gateway.streams import Signal
@@ -50,7 +50,7 @@ class Feed:
         self._recent: dict[int, list[Entry]] = {}  # each list has every message from its first one on
         self._batches: deque[tuple[int, int, int]] = deque()  # partition, messages and bytes, oldest first
         self._bytes = 0
-        self._task = asyncio.create_task(self._follow())
+        self._task: asyncio.Task[None] | None = asyncio.create_task(self._follow())
 
     def recent(self, partition: int, offset: int, limit: int) -> list[Entry]:
         """Return messages from ``offset`` on, or none if the feed does not reach back that far."""
@@ -62,7 +62,9 @@ class Feed:
 
     def close(self) -> None:
         self.subscription.close()
-        self._task.cancel()
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None  # its cancellation refers to this feed
 
     async def _follow(self) -> None:
         try:
@@ -70,7 +72,7 @@ class Feed:
                 self._add(batch[0].partition, [entry_of(message) for message in batch])
                 self._notify()
         except CorgiError as error:
-            self.error = error
+            self.error = without_tracebacks(error)
             self._notify()
 
     def _add(self, partition: int, entries: list[Entry]) -> None:

@@ -10,7 +10,7 @@ import msgspec
 from litestar import Request, Response
 from litestar.exceptions import HTTPException
 
-from corgi.base.errors import Code, CorgiError
+from corgi.base.errors import Code, CorgiError, without_tracebacks
 from corgi.gateway.limits import BODY_BYTES_MAX
 
 logger = logging.getLogger("corgi.gateway")
@@ -105,7 +105,7 @@ def error_of(exception: BaseException) -> CorgiError:
     while isinstance(exception, BaseExceptionGroup):
         exception = exception.exceptions[0]
     if isinstance(exception, CorgiError):
-        return exception
+        return without_tracebacks(exception)
     if isinstance(exception, HTTPException) and (code := _FRAMEWORK_CODES.get(exception.status_code)):
         if code == "request-too-large":
             return body_too_large()

@@ -32,6 +32,7 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self.app_state = {}
+        self.cycle = self.scope = None  # type: ignore[assignment]  # the last request refers to this protocol
         if self.on_lost is not None:
             self.on_lost()
 

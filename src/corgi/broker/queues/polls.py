@@ -86,7 +86,7 @@ class Polls(Service):
             if error:
                 answer(error, text)
             else:
-                self._led.with_partition(message.topic, message.partition, begin, answer)
+                self.poll(client, correlation, message)  # naming `begin` would make a reference cycle
 
         self._led.with_partition(message.topic, message.partition, begin, answer)
 

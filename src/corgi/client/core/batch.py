@@ -18,7 +18,7 @@ from typing import Protocol
 
 from corgi.base.backoff import Backoff
 from corgi.base.command import Buffer
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import BatchBuilder, restamped, without_records
 from corgi.client.core.options import QUORUM
@@ -138,7 +138,7 @@ class Outcome:
         self._finish()
 
     def fail(self, error: CorgiError) -> None:
-        self.error = error
+        self.error = without_tracebacks(error)
         self._finish()
 
     def _finish(self) -> None:

@@ -107,7 +107,7 @@ class Consumer:
         """End a subscription and stop its pushes."""
         if subscription.closed:
             return
-        subscription.closed = True
+        subscription.close()
         self._subscriptions.pop(subscription, None)
         for stream in subscription.streams.values():
             self._leave(stream)

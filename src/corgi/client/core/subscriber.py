@@ -184,6 +184,11 @@ class Subscription:
         self._consumed(stream, size)
         return delivery
 
+    def close(self) -> None:
+        """Drop the unread batches at once. Its streams refer to it, so only the garbage collector would free them."""
+        self.closed = True
+        self._ready.clear()
+
     def start_of(self, partition: int) -> Start:
         """Return the start position of one of the subscription's original partitions."""
         if isinstance(self.start, dict):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Generator, Iterator, Sequence
+from copy import copy
 from itertools import chain
 from typing import Any, overload
 
@@ -23,7 +24,7 @@ def receipt_of(outcome: Outcome, index: int) -> Receipt:
     """Return the receipt of a record whose outcome is known, or raise its error."""
     error = outcome.observe_error()
     if error is not None:
-        raise error
+        raise copy(error) from error.__cause__  # a traceback of the shared error would hold the outcome and the values
     offset = outcome.base_offset
     if offset >= 0:
         if outcome.withdrawn is not None:

@@ -82,7 +82,7 @@ class Registry:
             schema = self._fetch(number)
         except CorgiError as error:
             key = None if error.code == "unreachable" else number
-            _remember(self._failures, key, (self._clock() + RETRY_S, error))
+            _remember(self._failures, key, (self._clock() + RETRY_S, error.copy()))
             raise
         _remember(self._schemas, number, schema)
         return schema

@@ -15,7 +15,7 @@ import msgspec
 from litestar.types import Scope
 
 from corgi._internal import DECODER_LOCK
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.limits import KIB
 from corgi.gateway.bodies import decode_json
 from corgi.gateway.context import Gateway
@@ -103,6 +103,7 @@ async def serve_sqs(gateway: Gateway, scope: Scope, receive: Any, send: Any, ref
         body = query.result_xml(action, result, request_id) if target is None else msgspec.json.encode(result or {})
     except Exception as exception:  # noqa: BLE001 - ``error_of`` logs the unexpected ones
         error = exception if isinstance(exception, SqsError) else sqs_error(error_of(exception))
+        without_tracebacks(exception)
         status = error.status
         if target is None:
             body = query.error_xml(error, request_id)

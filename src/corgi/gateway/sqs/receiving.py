@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from time import time
 
 from corgi import Leased, Verdict
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.gateway.sqs.batches import ENTRIES_MAX, Outcome, batch_result, check_entries, single_result
 from corgi.gateway.sqs.errors import SqsError, missing, sqs_error, within
 from corgi.gateway.sqs.queues import GROUP, NUMBERS, Call, Queue
@@ -83,7 +83,7 @@ async def _change(call: Call, queue: Queue, entries: Sequence[Settle]) -> list[O
                 raise missing("VisibilityTimeout")
             seconds = within("VisibilityTimeout", entry.visibility_timeout, *NUMBERS["VisibilityTimeout"][:2])
         except SqsError as error:
-            outcomes.append(error)
+            outcomes.append(without_tracebacks(error))
         else:
             outcomes.append({})
             verdicts[at] = Verdict(entry.receipt_handle, "extend", seconds)

@@ -11,7 +11,7 @@ from time import time
 from typing import Any, NamedTuple
 
 from corgi import Corgi, PendingReceipt, Receipt, Timer
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.limits import MIB
 from corgi.gateway.sqs import records
 from corgi.gateway.sqs.batches import Outcome, batch_result, check_entries, single_result
@@ -65,7 +65,7 @@ async def _send(call: Call, queue: Queue, entries: Sequence[Send]) -> list[Outco
         except SqsError as error:
             if queue.fifo:
                 raise
-            outcomes.append(error)
+            outcomes.append(without_tracebacks(error))
         else:
             valid.append((len(outcomes), message, result))
             outcomes.append(result)
@@ -163,13 +163,13 @@ async def _publish_all(mq: Corgi, messages: Sequence[Outgoing], now_ms: int) -> 
         try:
             pending.append(mq.publish_nowait(topic, value, key=key, headers=headers or None, timestamp=now_ms))
         except CorgiError as error:
-            pending.append(error)
+            pending.append(without_tracebacks(error))
     published: list[Published] = []
     for one in pending:
         try:
             published.append(one if isinstance(one, CorgiError) else await one)
         except CorgiError as error:
-            published.append(error)
+            published.append(without_tracebacks(error))
     return published
 
 
@@ -203,5 +203,5 @@ async def _publish(mq: Corgi, message: Outgoing, now_ms: int) -> Published:
             dedup_id=message.dedup_id, dedup_for=message.dedup_s, partition=message.partition, **options,
         )  # fmt: skip
     except CorgiError as error:
-        return error
+        return without_tracebacks(error)
     return published

@@ -305,6 +305,7 @@ class Pump:
             await asyncio.gather(*self._requests)
         finally:
             self.inbox.close()
+            self._unsettled.clear()  # each refers to this pump
 
     # SourceListener
 
