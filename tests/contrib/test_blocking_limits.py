@@ -198,7 +198,7 @@ TABLE = [
     *rows(GIVEN_S, "CeleryBackend.wait_for_pending", timeout=GIVEN_S, result=SimpleNamespace(id="a")),
     *rows(GIVEN_S, "CeleryBackend.iter_native", lambda backend: celery_group(backend.app).join_native(GIVEN_S)),
     *rows(CELERY_REQUEST_S, "CeleryBackend.get mget mark_as_retry delete"),
-    *rows(PUBLISH_S, "CeleryBackend.set store_result set_chord_size add_to_chord"),
+    *rows(PUBLISH_S, "CeleryBackend.set store_result mark_as_done set_chord_size add_to_chord"),
     *rows(PUBLISH_S, "CeleryBackend.apply_chord", lambda backend: apply_nested_chord(backend)),  # noqa: PLW0108
     *rows(
         PUBLISH_S, "CeleryBackend.on_chord_part_return", request=SimpleNamespace(group="g", id="a", group_index=0)
@@ -223,6 +223,7 @@ TABLE = [
 TESTED_BELOW = {"Receiver.receive", "Receiver.__next__"}
 WORKERS_ONLY = {"DramatiqBroker.consume", "DramatiqBroker.emit_before", "DramatiqBroker.emit_after"}
 WORKERS_ONLY |= {"Channel.start", "Channel.settle", "Channel.forget", "Channel.acknowledge"}
+WORKERS_ONLY |= {"CeleryBackend.may_defer_to", "CeleryBackend.result_of"}
 DATABASE_ONLY = {"DjangoStoredOutbox.status", "DjangoStoredOutbox.confirm", "DjangoBackend.check"}
 GIVE_UP_QUIETLY = {"Outbox.close", "StoredOutbox.close", "DjangoOutbox._send", "Channel.close"}
 RECONNECTING = ("sync.", "celery.", "Celery", "Channel", "Dramatiq", "Django")  # a forked child gets a new client

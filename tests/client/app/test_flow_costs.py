@@ -1,10 +1,9 @@
 """What flows cost as they grow: replays, entries that are read, and values that stay in memory."""
 
 import asyncio
-import gc
 import os
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 from app_support import app_of, until_state, working
@@ -16,6 +15,7 @@ from corgi.broker.queues.flows.journals import Journals
 from corgi.broker.queues.flows.records import is_head_key
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay import journal_updates
+from cycles import copies_in_cycles
 
 pytestmark = pytest.mark.long
 LARGE = 50_000
@@ -40,31 +40,6 @@ def read_from_log(monkeypatch):
 
     monkeypatch.setattr(Journals, "entries", noting)
     return read
-
-
-@contextmanager
-def copies_in_cycles(text):
-    """Yield a list, which at the end has the sizes of the text's copies that only the garbage collector could free."""
-    found = []
-    gc.collect()
-    gc.disable()
-    try:
-        yield found
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
-        reached, seen = list(gc.garbage), set(map(id, gc.garbage))
-        for one in reached:
-            if (type(one) is bytes and text.encode() in one) or (type(one) is str and text in one):
-                found.append(len(one))
-            # Structs without garbage collection do not report their fields.
-            fields = [getattr(one, name) for name in getattr(one, "__struct_fields__", ()) if not isinstance(one, type)]
-            untracked = [held for held in (*gc.get_referents(one), *fields) if not gc.is_tracked(held)]
-            reached += [held for held in untracked if id(held) not in seen]
-            seen.update(map(id, untracked))
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-        gc.enable()
 
 
 async def test_passed_on_values_are_freed_without_the_garbage_collector(virtual_cluster):
