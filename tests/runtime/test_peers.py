@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -19,6 +20,7 @@ from corgi.core.paxos.messages import Accept, Commit, PeerMessage
 from corgi.core.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello
 from corgi.server.runtime import peer_dialer
 from corgi.server.runtime import peers as peers_module
+from corgi.server.runtime.connection import TCP_THIN_LINEAR_TIMEOUTS
 from corgi.server.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.server.runtime.net import Listener
 from corgi.server.runtime.peer_dialer import PeerDialer
@@ -463,3 +465,11 @@ async def test_moved_node_is_dialled_where_its_knock_came_from(monkeypatch: pyte
     finally:
         await one.close()
         await two.close()
+
+
+async def test_both_ends_of_each_link_retransmit_without_backing_off() -> None:
+    async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
+        tables = [table for machine in machines.values() for table in (machine.peers._data, machine.peers._beat)]
+        await eventually(lambda: all(tables))
+        plugs = [end.connection._transport.get_extra_info("socket") for table in tables for end in table.values()]
+        assert [plug.getsockopt(socket.IPPROTO_TCP, TCP_THIN_LINEAR_TIMEOUTS) for plug in plugs] == [1] * 4

@@ -33,6 +33,9 @@ UNSENT_BYTES = 256 * KIB  # that the kernel may queue for a client, besides what
 UNSENT_UNTIL_BYTES = 4 * MIB  # until it has accepted this much; the limit would slow a fast link down
 # Builds of Python against old headers, such as conda-forge's, lack the name of this option.
 TCP_NOTSENT_LOWAT: int = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
+# Linux's options for retransmitting soon. Python has no name for the second, which is new in Linux 6.15.
+TCP_THIN_LINEAR_TIMEOUTS, TCP_RTO_MIN_US = (16, 45) if sys.platform == "linux" else (0, 0)
+RETRANSMIT_US = 50_000  # longer than a delayed acknowledgement takes
 
 
 class Hold(IntEnum):
@@ -203,13 +206,18 @@ class FrameConnection(asyncio.BufferedProtocol):
         The limit ends after UNSENT_UNTIL_BYTES. By then, a consumer on a narrow link has lowered its credit.
         """
         self._limits_unsent = True
-        self._set_unsent_limit(UNSENT_BYTES)
+        self._set_option(TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
-    def _set_unsent_limit(self, size: int) -> None:
+    def retransmit_soon(self) -> None:
+        """Shorten TCP's waits for a lost packet. By default they start at 0.2 s and double, so four losses cost 3 s."""
+        self._set_option(TCP_THIN_LINEAR_TIMEOUTS, 1)
+        self._set_option(TCP_RTO_MIN_US, RETRANSMIT_US)
+
+    def _set_option(self, option: int, value: int) -> None:
         plug = None if self._transport is None else self._transport.get_extra_info("socket")
-        if plug is not None and TCP_NOTSENT_LOWAT:
+        if plug is not None and option:
             with suppress(OSError):  # the socket is closed, or the kernel lacks the option
-                plug.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, size)
+                plug.setsockopt(socket.IPPROTO_TCP, option, value)
 
     def written(self) -> None:
         """Schedule a flush of the outbox."""
@@ -279,7 +287,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self.kernel_full = left > 0
             if self._limits_unsent and self.bytes_queued - left >= UNSENT_UNTIL_BYTES:
                 self._limits_unsent = False
-                self._set_unsent_limit(0)  # the system's default
+                self._set_option(TCP_NOTSENT_LOWAT, 0)  # the system's default
             if left > self.output_max:
                 self.owner.output_overflowed()
                 return

@@ -233,6 +233,7 @@ class Peers:
             old.connection.abort()
             old.connection_lost()
         table[peer] = end
+        end.connection.retransmit_soon()
         self.tls.prioritise(end.connection.host)
         self._connects[peer] = self._connects.get(peer, 0) + 1
         if end.purpose == DATA:
