@@ -81,9 +81,16 @@ def levels_in(root: Path) -> dict:
     return runpy.run_path(str(root / feature_levels.LEVELS))
 
 
-def test_start_opens_one_feature_level(root: Path) -> None:
-    release.start(root, "8.0.0")
+def test_start_opens_no_feature_level(root: Path) -> None:
+    assert levels_in(root)["NEWEST"] == levels.NEWEST
+    assert feature_levels.is_newest_closed(root)
+
+
+def test_release_gets_one_feature_level(root: Path) -> None:
     level = levels.NEWEST + 1
+    assert release.open_level(root) == level
+    release.start(root, "8.0.0")
+    assert release.open_level(root) == level
     assert levels_in(root)["NEWEST"] == level
     assert levels_in(root)["PEER_VERSIONS"] == levels.PEER_VERSIONS | {level: PEER_VERSION + 1}
     assert f"\n# Level {level}, release 8.0.0\n" in (root / feature_levels.LEVELS).read_text()
@@ -99,12 +106,14 @@ def test_start_records_the_settings_of_the_released_level(released: Path, monkey
     assert str(levels.NEWEST + 1) not in recorded
 
 
-def test_patch_release_opens_no_level_until_it_is_renamed(released: Path) -> None:
+def test_only_an_unreleased_minor_version_gets_a_level(released: Path) -> None:
+    with pytest.raises(ReleaseError, match="was released"):
+        release.open_level(released)
     release.start(released, "7.9.1")
-    assert levels_in(released)["NEWEST"] == levels.NEWEST
-    assert feature_levels.is_newest_closed(released)
+    with pytest.raises(ReleaseError, match="patch release"):
+        release.open_level(released)
     release.start(released, "7.10.0")
-    assert levels_in(released)["NEWEST"] == levels.NEWEST + 1
+    assert release.open_level(released) == levels.NEWEST + 1
 
 
 def test_start_renames_an_unreleased_section(ready: Path) -> None:
@@ -114,6 +123,7 @@ def test_start_renames_an_unreleased_section(ready: Path) -> None:
 
 @pytest.mark.parametrize("version", ["7.9.0", "7.9.1", "7.8.1", "8.0", "v8.0.0"])
 def test_start_refuses_an_old_or_malformed_version(root: Path, version: str) -> None:
+    release.open_level(root)
     with pytest.raises(ReleaseError, match=version):
         release.start(root, version)
     assert release.common_version(root) == "7.10.0"

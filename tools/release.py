@@ -1,7 +1,8 @@
 """Start and finish a release (RELEASING.md). It neither commits, tags nor uploads.
 
 `start VERSION` sets the version everywhere, and opens its section in the changelog. It also closes the released feature
-level, and opens the next one unless VERSION is a patch release.
+level.
+`open-level` opens the next feature level, for the first change that needs one.
 `finish` checks the changelog, runs the previous release's manual, and builds and tests both wheels. It then puts them
 in dist, dates the section, and shows the manual's changed sentences.
 `changed-sentences` only shows how the reference and the guides' failure tables differ from the previous release's.
@@ -52,6 +53,7 @@ def main() -> int:
     steps.add_parser("start").add_argument("version", help="MAJOR.MINOR.PATCH")
     today = datetime.now(UTC).date()
     steps.add_parser("finish").add_argument("--date", type=date.fromisoformat, default=today, help="default: today")
+    steps.add_parser("open-level")
     steps.add_parser("previous-manual")
     steps.add_parser("changed-sentences")
     arguments = parser.parse_args()
@@ -59,6 +61,8 @@ def main() -> int:
         if arguments.step == "start":
             start(ROOT, arguments.version)
             print(f"The version is now {arguments.version}, unreleased.")
+        elif arguments.step == "open-level":
+            print(f"Feature level {open_level(ROOT)} is open.")
         elif arguments.step == "previous-manual":
             run_previous_manual(ROOT)
         elif arguments.step == "changed-sentences":
@@ -82,8 +86,7 @@ def start(root: Path, version: str) -> None:
     if _numbers(version) <= _numbers(released):
         raise ReleaseError(f"{version} is not above the last release, {released}", "choose a higher version")
     stated_versions(root)  # fails before any file is changed
-    is_patch = _numbers(version)[:2] == _numbers(released)[:2]
-    if is_patch and sections[0]["date"] == UNRELEASED and not feature_levels.is_newest_closed(root):
+    if _is_patch(version, released) and sections[0]["date"] == UNRELEASED and not feature_levels.is_newest_closed(root):
         raise ReleaseError(f"{version} is a patch release, but a feature level is open", "choose a new minor version")
 
     for name, prefix in VERSION_LINES:
@@ -98,8 +101,19 @@ def start(root: Path, version: str) -> None:
         changelog = changelog[: newest.start()] + section + changelog[newest.start() :]
         feature_levels.close_newest(root)
     _write(root, CHANGELOG, changelog)
-    if not is_patch and feature_levels.is_newest_closed(root):
+
+
+def open_level(root: Path) -> int:
+    """Open a feature level for the unreleased version, unless it has one. Return that level."""
+    section = newest_section(root)
+    version = section["version"]
+    if section["date"] != UNRELEASED:
+        raise ReleaseError(f"{version} was released on {section['date']}", "run 'start' with the next version")
+    if _is_patch(version, last_release(root)):
+        raise ReleaseError(f"{version} is a patch release, which has no level", "run 'start' with a new minor version")
+    if feature_levels.is_newest_closed(root):
         feature_levels.open_next(root, version)
+    return feature_levels.newest(root)
 
 
 def finish(root: Path, day: date) -> str:
@@ -257,6 +271,10 @@ def _run_module(folder: Path, *arguments: str, **variables: str) -> None:
 
 def _version_pattern(prefix: str) -> re.Pattern[str]:
     return re.compile(rf"(?<=^{re.escape(prefix)}){NUMBER}", re.MULTILINE)
+
+
+def _is_patch(version: str, released: str) -> bool:
+    return _numbers(version)[:2] == _numbers(released)[:2]
 
 
 def _numbers(version: str) -> list[int]:
