@@ -297,7 +297,8 @@ class Jobs:
         jobs |= await self._finished(route, group, [*stored.values()], load)
         if state not in get_args(FinishedState):
             ids = [id_ for id_ in stored if jobs[id_] is None]
-            jobs |= await self._unfinished(route, group, [(stored[id_][0], stored[id_][1].offset) for id_ in ids])
+            positions = [(stored[id_][0], Offset(stored[id_][1].offset)) for id_ in ids]
+            jobs |= await self._unfinished(route, group, positions)
             missing = [Hit(0, stored[id_][0], stored[id_][1].offset) for id_ in ids if jobs[id_] is None]
             jobs |= await self._finished(route, group, await Traces(self._shell).infos_of(route, missing), load)
         wanted = [job for job in jobs.values() if job is not None and state in (None, job.state)]
