@@ -117,7 +117,7 @@ class Process:
     def _call(self, function: Function) -> Exit:
         if not green.uses_gevent():
             if is_async(function):
-                return asyncio.run(self._call_async(function), loop_factory=partial(green.new_event_loop, green=False))
+                return asyncio.run(self._call_async(function))
             return self._call_plain(function, LoopThread())
         DaemonPool.start_greenlet = green.greenlet_starter()
         if is_async(function):
