@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from app_support import app_of, until_state, working
@@ -13,6 +13,7 @@ from corgi.base import levels
 from corgi.base.flows import Entry, EntryKind, Parent
 from corgi.base.records import encode_batch
 from corgi.broker.queues.flows import records
+from corgi.client.flows.replay import lingering
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire import flow_messages as f
 from results_support import error_of, failure_of
@@ -238,3 +239,52 @@ async def test_malformed_shared_requests_are_refused(virtual_cluster):
         request = f.SubmitChildren(topic, 0, parent, len(batch), parents=parents)
         calls.append(ask_for(shell, request, f.SubmitChildrenReply, payload=(batch,)))
     assert [(await error_of(call)).code for call in calls] == ["invalid-argument"] * 3
+
+
+@pytest.mark.virtual_cluster(nodes=1)
+@pytest.mark.parametrize("has_timeout", [False, True])
+async def test_slow_jobs_that_take_a_callers_slot_neither_hold_it_up_nor_time_it_out(virtual_cluster, has_timeout):
+    now, is_busy = asyncio.get_running_loop().time, []
+
+    def shop():
+        app = app_of(virtual_cluster)
+
+        @app.job()
+        async def child(number: int) -> int:
+            return number
+
+        @app.job()
+        async def report() -> None:
+            await asyncio.sleep(30)
+
+        async def fill() -> None:
+            for _ in range(300 * len(is_busy)):
+                await report.submit()
+            await asyncio.sleep(0.2)
+
+        @app.job()
+        async def parent(job: corgi.Context) -> int:
+            assert job.attempt == 1
+            await job.step("fill", fill)
+            async with asyncio.timeout(5) if has_timeout else nullcontext():
+                return await job.call("call", child, 1)
+
+        return app, parent
+
+    app, parent = shop()
+    async with working(shop()[0], only=["child"]), working(app, only=["parent", "report"]):
+        for _ in range(6):  # the worker learns that the child is quick
+            await (await parent.submit()).result("5m")
+            await asyncio.sleep(1)
+        is_busy.append(True)
+        job, began = await parent.submit(), now()
+        await asyncio.sleep(0.1)
+        async with working(shop()[0], only=["parent"]):
+            assert await job.result("10m") == 1
+            assert now() - began < 5
+
+
+def test_lingering_flow_takes_its_own_entries_only_from_their_replies():
+    step, outcome = Entry(EntryKind.STEP, "step"), Entry(EntryKind.OUTCOME, "call")
+    assert lingering.arrivals_among([outcome]) == [outcome]
+    assert lingering.arrivals_among([step, outcome]) == []

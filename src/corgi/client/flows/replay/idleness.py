@@ -5,6 +5,7 @@ If that brings no news, its function is interrupted and its job postponed. Other
 and asks the leader for news.
 
 A flow that will probably continue within LINGER_S *lingers*: it stays for that long, which saves a replay.
+If its worker then has no slot for it within LINGER_S, it leaves after all, so that another worker can continue it.
 """
 
 from __future__ import annotations
@@ -79,6 +80,7 @@ class Idleness:
         self._following: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._lending: asyncio.TimerHandle | None = None
         self._reclaimed: asyncio.Future[None] | None = None
+        self._leaving: asyncio.TimerHandle | None = None  # while it waits for a slot
         self._reading: asyncio.Future[None] | None = None  # while it lingers
         self._is_evicted = False
 
@@ -99,6 +101,7 @@ class Idleness:
         if self._attempt.is_lent:
             self._reclaimed = self._runner.reclaim(self._attempt)
             self._reclaimed.add_done_callback(self._continue)
+            self._leaving = self._loop.call_later(LINGER_S, self._leave)
         return self._reclaimed is None
 
     def follow_journal(self) -> None:
@@ -120,9 +123,27 @@ class Idleness:
             self._following = None
         if self._reclaimed is not None or not self.has_slot():
             self._reclaimed.remove_done_callback(self._continue)  # type: ignore[union-attr]
+        self._end_leaving()
+
+    def _leave(self) -> None:
+        flow = self._flow
+
+        async def leave() -> None:
+            await flow.store_decisions()
+            if self._reclaimed is not None and flow.turns.is_parked:
+                flow.interrupt(Waiting(0))
+
+        if flow.turns.is_parked and not flow.must_stay:
+            _ = flow.spawn(leave())
+
+    def _end_leaving(self) -> None:
+        if self._leaving is not None:
+            self._leaving.cancel()
+            self._leaving = None
 
     def _continue(self, _: object) -> None:
         self._reclaimed = None
+        self._end_leaving()
         self._runner.restart_timeout(self._attempt)
         self._flow.turns.changed()
 

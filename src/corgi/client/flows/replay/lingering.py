@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import FORMAT
+from corgi.base.flows import ARRIVALS, FORMAT, Entry
 from corgi.base.ids import Offset
 from corgi.client.consume.delivered import Delivered
 from corgi.client.flows.journal import Journal
@@ -28,6 +29,15 @@ class _Watch(NamedTuple):
     journal: Journal
     update: FlowUpdate
     done: asyncio.Future[None]
+
+
+def arrivals_among(entries: Sequence[Entry]) -> list[Entry]:
+    """Return the entries before the first of the flow itself.
+
+    That one must come with the reply to its own update. Otherwise its branch would continue after those of later
+    entries, and a replay before them.
+    """
+    return list(takewhile(lambda entry: entry.kind in ARRIVALS, entries))
 
 
 class Lingering:
@@ -70,6 +80,6 @@ class Lingering:
             for (journal, _, done), state in zip(watches, reply.flows, strict=True):
                 if not (done.done() or state.error):
                     is_next = (state.first, state.born_ms) == (journal.count, journal.born_ms)
-                    for entry in state.entries if is_next else ():
+                    for entry in arrivals_among(state.entries) if is_next else ():
                         journal.add(entry)
                     done.set_result(None)

@@ -7,7 +7,7 @@ An outcome's *position* is that of its last entry in the journal. The first run 
 3. New work waits until no outcome is left to hand out, and the function has reached every stored operation.
 4. A stored operation is passed over if no branch can reach it, as after a deploy that has removed it.
    A new patch is decided first, because its old path may lead there.
-5. A timeout stands still while its branch is held back by this order.
+5. A timeout stands still while its branch is held back by this order, or waits for a slot.
 6. A saga's stop is like an outcome, but it also waits for the running steps. New work waits for it.
 
 Threads get no order, except that they do not pass a stop.
@@ -117,6 +117,11 @@ class Turns:
     @property
     def has_parked(self) -> bool:
         return bool(self._parked)
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether nothing but the flow can make a branch continue."""
+        return not (self.is_closed or self.active) and shape_of(self._branches) is Shape.PARKED
 
     # For operations
 
@@ -271,6 +276,8 @@ class Turns:
         elif self._outcomes or self._starts:
             if self._idleness.has_slot():
                 self._continue()
+            else:
+                self._pause_timeouts()
         elif self._parked and not self.active:
             self._rest()
 
