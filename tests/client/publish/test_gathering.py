@@ -16,6 +16,7 @@ from corgi.client.publish.once import Once, publish_in_order
 from corgi.core.state import dedup
 from corgi.wire.dedup_messages import PublishEach, PublishEachLater, PublishOnce
 from corgi.wire.delay_messages import PublishLater
+from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 MANY = 100
@@ -90,10 +91,29 @@ async def test_concurrent_jobs_of_a_key_keep_their_order(virtual_cluster, mq, op
 
 
 @pytest.mark.parametrize("option", ["delay", "unique"])
-async def test_jobs_with_different_keys_share_a_request(virtual_cluster, mq, sent, option):
-    await mq.topics.create("t", kind="tasks")
-    await asyncio.gather(*[mq.submit("t", str(n), key=str(n), **{option: "1h"}) for n in range(MANY)])
-    assert (sent[PublishOnce], sent[PublishEach]) == (ALONE_MAX, 1)
+async def test_later_publish_does_not_overtake_the_jobs_of_its_key_under_load(virtual_cluster, mq, option):
+    await mq.topics.create("t", kind="tasks", partitions=1)
+    await mq.submit("t", "-1")
+    load = [mq.submit("t", "-1", dedup_id=str(n)) for n in range(2 * ALONE_MAX)]
+    jobs = [mq.submit("t", str(n), key="k", **{option: "1s" if option == "delay" else str(n)}) for n in range(2)]
+    earlier = asyncio.gather(*load, *jobs)
+    await asyncio.sleep(0.0003)
+    await mq.publish("t", "2", key="k", **({"delay": "1s"} if option == "delay" else {}))
+    await earlier
+    await asyncio.sleep(2)
+    assert [n for n in await values(mq) if n >= 0] == [0, 1, 2]
+
+
+@pytest.mark.known_issue("concurrent-jobs-change-order")
+@pytest.mark.parametrize("cause", ["plain job", "failover"])
+async def test_unique_jobs_keep_their_place_among_concurrent_ones(virtual_cluster, mq, cause):
+    await mq.topics.create("t", kind="tasks", partitions=1)
+    await mq.submit("t", "-1")
+    if cause == "failover":
+        virtual_cluster.nodes.kill((await mq.topics.describe("t")).partitions[0].leader)
+    names = [None if cause == "plain job" and n % 2 else str(n) for n in range(MANY)]
+    await asyncio.gather(*[mq.submit("t", str(n), key="k", unique=name) for n, name in enumerate(names)])
+    expect(await values(mq), list(range(-1, MANY)))
 
 
 async def test_job_that_is_sent_again_stays_before_the_next_of_its_key(virtual_cluster, mq):
@@ -105,22 +125,6 @@ async def test_job_that_is_sent_again_stays_before_the_next_of_its_key(virtual_c
     )
     stored = [n for n in await values(mq) if n >= 0]
     assert sorted(stored, key=lambda n: n % 40) == sorted(range(MANY), key=lambda n: n % 40)
-
-
-async def test_job_waits_for_its_turn_only_until_its_own_timeout(virtual_cluster, mq):
-    await mq.topics.create("t", kind="tasks")
-    await mq.submit("t", "-1")
-    for node in virtual_cluster.nodes.up():
-        virtual_cluster.nodes.pause(node)
-    earlier = asyncio.gather(*[mq.submit("t", str(n), key=str(n), unique="u") for n in range(20)])
-    await asyncio.sleep(0.1)
-    with pytest.raises(CorgiError) as refusal:
-        await mq.submit("t", "20", key="19", unique="later", timeout=1)
-    assert (refusal.value.code, refusal.value.in_doubt) == ("timeout", False)
-    for node in virtual_cluster.nodes.members:
-        virtual_cluster.nodes.resume(node)
-    await earlier
-    assert sorted(await values(mq)) == list(range(-1, 20))
 
 
 def publish_later(mq, numbers, value=str, **options):
@@ -147,6 +151,14 @@ async def test_large_delayed_messages_overtake_none_of_their_key(virtual_cluster
     await asyncio.sleep(25)
     assert await values(mq) == list(range(MANY))
     assert sent[PublishLater] == ALONE_MAX + 5
+
+
+async def test_timers_that_arrive_out_of_order_are_sent_at_most_three_times(virtual_cluster, mq, sent):
+    await mq.topics.create("t", partitions=1)
+    await asyncio.gather(*[mq.publish("t", str(n), key="k", delay="1s", timeout=20 + n % 2) for n in range(MANY)])
+    assert sent[PublishLater] <= 3 * MANY
+    await asyncio.sleep(2)
+    assert await values(mq) == list(range(MANY))
 
 
 async def test_refused_delayed_message_fails_alone(virtual_cluster, mq):

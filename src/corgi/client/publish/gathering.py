@@ -4,7 +4,7 @@ Such a request stores all of its items or none. An item without a result is sent
 the shared request cannot store it twice. An item that is sent alone gets its own error, if it was the one refused.
 
 So an item in a shared request can be overtaken. A timer names its predecessor, which prevents that (``timer_order``).
-A job with a key shares a request only if it is alone in its lane, and later ones are not sent until it has an answer.
+A delayed or unique job with a key has none, so it is sent alone and at once.
 
 Invariant: a publish reports a refusal only if no request that carried it is in doubt.
 """
@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -44,7 +44,7 @@ class Item(NamedTuple):
 
     Attributes:
         marks: The result of ``marks_in``.
-        lane: If set, later calls with an equal one must not overtake it.
+        is_ordered: Later calls must not overtake it.
     """
 
     request: PublishOnce | PublishLater
@@ -52,7 +52,7 @@ class Item(NamedTuple):
     group: int
     bytes_max: int
     marks: tuple[Header, ...]
-    lane: Hashable = None
+    is_ordered: bool = False
 
     def fits(self, count: int, size: int) -> bool:
         """Return whether it can join this many items of this total size."""
@@ -81,14 +81,6 @@ class _Gathering:
     size: int = 0
 
 
-@dataclass(slots=True)
-class _Lane:
-    """The number of unfinished calls in a lane, and the lock at which they wait in order to be sent."""
-
-    calls: int = 0
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
-
-
 class Gatherer:
     """Sends ``PublishOnce`` and ``PublishLater``. Under load, those of one event loop iteration are combined."""
 
@@ -96,37 +88,19 @@ class Gatherer:
         self.shell = shell
         self._in_flight = 0
         self._open: dict[object, _Gathering] = {}
-        self._lanes: dict[Hashable, _Lane] = {}
         self._sending: set[asyncio.Task[None]] = set()
 
     async def send(self, item: Item, timeout_s: float) -> PublishOnceReply:
         """Publish an item, as a step of a ``write_call``. Raises CorgiError."""
         self._in_flight += 1
         try:
-            if item.lane is not None:
-                return await self._send_in_lane(item, timeout_s)
+            if item.is_ordered:
+                return await self.send_alone(item, timeout_s)
             began = self.shell.loop.time()
             reply = await self._share(item, timeout_s)
             return reply or await self.send_alone(item, time_left(self.shell, timeout_s, began))
         finally:
             self._in_flight -= 1
-
-    async def _send_in_lane(self, item: Item, timeout_s: float) -> PublishOnceReply:
-        lane = self._lanes.get(item.lane) or self._lanes.setdefault(item.lane, _Lane())
-        lane.calls += 1
-        began = self.shell.loop.time()
-        try:
-            await (lane.turn.acquire() if lane.calls == 1 else _await_turn(lane, timeout_s))
-            try:
-                is_only = lane.calls == 1
-                reply = await self._share(item, time_left(self.shell, timeout_s, began)) if is_only else None
-            finally:
-                lane.turn.release()  # the next call continues in a later iteration, when this one has been sent
-            return reply or await self.send_alone(item, time_left(self.shell, timeout_s, began))
-        finally:
-            lane.calls -= 1
-            if not lane.calls:
-                del self._lanes[item.lane]
 
     async def _share(self, item: Item, timeout_s: float) -> PublishOnceReply | None:
         """Under load, send an item in a shared request. Return None if it still needs its own. Raises CorgiError."""
@@ -244,15 +218,6 @@ class Gatherer:
             in_doubt = asked.in_doubt or refusal.in_doubt  # it may then be stored, and forgotten during further retries
             return [_Outcome(None, refusal if in_doubt else None, in_doubt)] * len(items)
         return [_Outcome(reply, None, asked.in_doubt) for reply in cast("PublishEachReply", answer).results]
-
-
-async def _await_turn(lane: _Lane, timeout_s: float) -> None:
-    try:
-        async with asyncio.timeout(timeout_s):
-            await lane.turn.acquire()
-    except TimeoutError:
-        text = f"an earlier job with this key was not stored within {timeout_s:g} s; nothing was changed"
-        raise CorgiError("timeout", text, in_doubt=False) from None
 
 
 def _result_of(outcome: _Outcome, call: WriteCall | None) -> PublishOnceReply | None:

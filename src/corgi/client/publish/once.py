@@ -157,8 +157,7 @@ def _addressed(
     is_ordered = not request.dedup_id and (key is not None or partition is not None)
     partition = partition_of_id(route, selector, key, partition)
     request = replace(request, topic=route.topic, partition=partition)
-    lane = (route.topic, partition, key) if is_ordered else None
-    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers), lane)
+    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers), is_ordered)
 
 
 def _identity(

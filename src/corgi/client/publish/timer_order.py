@@ -3,6 +3,7 @@
 Retries and shared requests (``gathering``) can reorder delayed messages. So the unfinished requests with the same
 destination, key and requested time form a lane, and each names its predecessor. A node refuses a request whose
 predecessor is not stored yet. The refused requests wait for the oldest one in the lane, and are then sent again.
+If they arrive out of order once more, each waits for its predecessor, so a request is refused at most twice.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from contextlib import contextmanager
 class LaneEntry:
     """An unfinished request. ``previous`` is the latest unfinished request before it in its lane."""
 
-    __slots__ = ("_finished", "following", "id", "previous")
+    __slots__ = ("_finished", "following", "id", "is_refused", "previous")
 
     def __init__(self, id_: bytes, previous: LaneEntry | None) -> None:
         self.id = id_
+        self.is_refused = False
         self.previous = previous
         self.following: LaneEntry | None = None
         self._finished: asyncio.Event | None = None
@@ -64,7 +66,10 @@ class Lanes:
                     else:
                         ends[lane] = neighbour
 
-    async def wait_for_oldest(self, lane: Hashable, entry: LaneEntry) -> None:
-        """Wait for the oldest request of a lane, unless that is ``entry``."""
-        if self._oldest[lane] is not entry:
+    async def wait_after_refusal(self, lane: Hashable, entry: LaneEntry) -> None:
+        """Wait for the oldest request of a lane, or after a further refusal for all those before ``entry``."""
+        was_refused, entry.is_refused = entry.is_refused, True
+        if not was_refused and self._oldest[lane] is not entry:
             await self._oldest[lane].wait()
+        while was_refused and entry.previous is not None:
+            await entry.previous.wait()

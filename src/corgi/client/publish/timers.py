@@ -340,7 +340,7 @@ class Timers:
             except CorgiError as error:
                 if error.code != "out-of-order-sequence" or not after:
                     raise
-                await self._lanes.wait_for_oldest(lane, entry)
+                await self._lanes.wait_after_refusal(lane, entry)
                 send = self._gatherer.send_alone  # one that cannot share a request would overtake it again
                 continue
             if message.due_ms < 0:
