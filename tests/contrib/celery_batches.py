@@ -11,11 +11,13 @@ from celery import signals
 from celery_tasks import app
 
 from corgi import CorgiError
-from corgi.contrib.celery.channel import Channel
+from corgi.contrib.celery import channel
 from corgi.contrib.jobs import ResultStore
+from corgi.contrib.jobs.pending_results import PendingResults
+from waiting import eventually
 
 FOLDER = Path(os.environ["TEST_CELERY_FOLDER"])
-_put_many_new, _put = ResultStore.put_many_new, ResultStore.put
+_put_many_new, _put, _wait = ResultStore.put_many_new, ResultStore.put, PendingResults.wait
 
 
 def note(file: str, text: object) -> None:
@@ -26,8 +28,7 @@ def note(file: str, text: object) -> None:
 async def held(store: ResultStore, mq: Any, items: Any, **options: Any) -> set[int]:
     if (task := asyncio.current_task()) and task.get_coro().__name__ == "_store_batch":
         note("batches", len(items))
-        while (FOLDER / "hold").exists():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        await eventually(lambda: not (FOLDER / "hold").exists())
         if (FOLDER / "refuse").exists():
             return set(range(len(items)))
     return await _put_many_new(store, mq, items, **options)
@@ -39,8 +40,14 @@ async def refusing(store: ResultStore, mq: Any, key: Any, value: bytes, **option
     return await _put(store, mq, key, value, **options)
 
 
-ResultStore.put_many_new, ResultStore.put = held, refusing
-Channel.is_busy = True  # otherwise it depends on when tasks arrive
+def noted_wait(pending: PendingResults, *arguments: Any, **options: Any) -> None:
+    note("waits", "")
+    _wait(pending, *arguments, **options)
+
+
+ResultStore.put_many_new, ResultStore.put, PendingResults.wait = held, refusing, noted_wait
+channel.RESULTS_WAIT_S = 0.1
+channel.Channel.is_busy = True  # otherwise it depends on when tasks arrive
 
 
 @app.task(name="plain", acks_late=True, bind=True)

@@ -1,7 +1,9 @@
 """A busy Celery worker stores results in batches, and acknowledges only after that. Nothing else can tell."""
 
+import os
 import signal
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import celery_support
@@ -10,6 +12,7 @@ import pytest
 from celery import chain, states
 
 import corgi
+import waiting
 from corgi.contrib import jobs
 from waiting import PATIENCE_S, eventually_sync
 
@@ -21,6 +24,7 @@ LONG = "x" * 200  # only a result that is no larger than an earlier one is defer
 def shop(servers, name, tmp_path, monkeypatch):
     """An application whose worker holds back its batches until ``release``."""
     monkeypatch.setenv("TEST_CELERY_FOLDER", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(Path(waiting.__file__).parent), prepend=os.pathsep)
     prefix, hold = name[-60:].strip("-"), tmp_path / "hold"
     hold.touch()
 
@@ -36,6 +40,7 @@ def shop(servers, name, tmp_path, monkeypatch):
         app.backend.mark_as_done("creates the topic", 0)
         yield SimpleNamespace(
             app=app, worker=worker, release=hold.unlink, folder=tmp_path, runs=partial(lines, "runs"),
+            waits=partial(lines, "waits"),
             batches=lambda: [int(size) for size in lines("batches")],
             send=lambda task, *args, **options: app.send_task(task, args, **options),
             unsettled=lambda: mq.queues.stats(topic, group=jobs.GROUP).unsettled,
@@ -62,6 +67,20 @@ def test_results_share_writes_and_precede_acknowledgements(shop, pool, concurren
         worker.wait(PATIENCE_S)
     assert (shop.unsettled(), len(shop.runs())) == (0, 20)
     assert len(shop.batches()) < sum(shop.batches())
+
+
+@pytest.mark.parametrize(("pool", "concurrency"), [("solo", 1), ("prefork", 2)])
+def test_warm_shutdown_waits_for_results_without_a_limit(shop, pool, concurrency):
+    results = [shop.send("plain", "x" * (200 - number)) for number in range(20)]
+    with shop.worker(pool, concurrency) as worker:
+        eventually_sync(lambda: len(shop.runs()) == 20 and shop.batches())
+        before = len(shop.waits())
+        worker.send_signal(signal.SIGTERM)
+        eventually_sync(lambda: len(shop.waits()) > before + 5 or worker.poll() is not None)
+        assert worker.poll() is None
+        shop.release()
+        worker.wait(PATIENCE_S)
+    assert ({result.state for result in results}, shop.unsettled()) == ({states.SUCCESS}, 0)
 
 
 def test_results_that_something_follows_are_not_deferred(shop):

@@ -41,6 +41,7 @@ T = TypeVar("T")
 EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
 NOT_FOUND = 404
 REQUEUE_S = 0.001
+RESULTS_WAIT_S = process_client.CLOSE_S
 _delivery_tags = itertools.count(1)
 delivering: ContextVar[Message | None] = ContextVar("corgi_delivering", default=None)  # during a consumer's callback
 
@@ -582,9 +583,14 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._close(*others)
 
     def _await_results(self) -> None:
-        """Wait for the results of finished tasks. Those that an outage holds back for longer run again."""
-        with suppress(CorgiError):
-            PendingResults.of(self._owner.broker.client).wait(limit=limits.at_most(process_client.CLOSE_S))
+        """Wait for the results of finished tasks. Only a warm shutdown outlasts an outage; otherwise they run again."""
+        client = self._owner.broker.client
+        pending = PendingResults.of(client)
+        while True:
+            with suppress(CorgiError):
+                pending.wait(limit=limits.at_most(RESULTS_WAIT_S))
+            if client.closed or not (pending.unstored() and private.is_in_warm_shutdown()):
+                return
 
     def _close(self, *sources: Source) -> None:
         """Close sources within one time limit. After an error, their messages return when the session ends."""

@@ -15,6 +15,7 @@ from celery.app.task import Task
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from celery.utils import log
+from celery.worker import state
 from kombu import Producer
 from kombu.pidbox import Mailbox
 
@@ -236,3 +237,9 @@ def termination_hooks(
         return base._announce_cancelled(request, *arguments, **options)
 
     return _announce_revoked, _announce_cancelled
+
+
+def is_in_warm_shutdown() -> bool:
+    """Return whether the worker stops, and waits for its tasks. Each flag is None, False or an exit code."""
+    stops, terminates = [flag is not None and flag is not False for flag in (state.should_stop, state.should_terminate)]
+    return stops and not terminates
