@@ -2,3 +2,5 @@
 
 Programs should import from ``corgi`` itself. The modules in this package may move.
 """
+
+from corgi.client import forks  # noqa: F401 - it registers its hook
