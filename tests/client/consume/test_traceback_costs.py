@@ -59,6 +59,11 @@ def test_text_matches_the_standard_library(function, caplog):
         assert caplog.text.endswith(f"job {number}\n{expected}")
 
 
+class LookingUpError(Exception):
+    def __getattr__(self, name):
+        raise KeyError(name)
+
+
 class UnprintableError(Exception):
     def __str__(self):
         raise ValueError
@@ -75,7 +80,7 @@ def noted():
     [
         ValueError, lambda: KeyError("two\nlines"), lambda: OSError(2, "absent"), lambda: ValueError("two\nlines\n"),
         UnprintableError, noted, lambda: CorgiError("timeout"), lambda: SyntaxError("bad", ("file", 1, 2, "a b")),
-        lambda: AttributeError("absent", name="uper", obj=""),
+        lambda: AttributeError("absent", name="uper", obj=""), LookingUpError,
     ],
 )  # fmt: skip
 def test_last_line_matches_the_standard_library(make):

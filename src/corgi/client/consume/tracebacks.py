@@ -101,14 +101,16 @@ def _parts(error: BaseException, limit: int | None) -> list[str]:
 
 def _plain_line(error: BaseException) -> str | None:
     """Return the line that ends a traceback, or None if the error has causes, notes or a format of its own."""
-    if error.__cause__ is not None or error.__context__ is not None or hasattr(error, "__notes__"):
+    if error.__cause__ is not None or error.__context__ is not None:
         return None
     kind = type(error)
     if isinstance(error, _SPECIAL) or type(kind.__module__) is not str:
         return None
     try:
+        if hasattr(error, "__notes__"):
+            return None
         text = str(error)
-    except Exception:  # noqa: BLE001 - the application's __str__
+    except Exception:  # noqa: BLE001 - the application's __getattr__ or __str__
         return None
     name = (
         kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
