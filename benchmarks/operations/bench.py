@@ -125,7 +125,11 @@ class Bench:
                 stack, count = line.rsplit(" ", 1)
                 total += int(count)
                 own[stack.split(";")[-1]] += int(count)
-                within.update(dict.fromkeys([one for one in stack.split(";") if "corgi/" in one and not is_outer(one)], int(count)))
+                within.update(
+                    dict.fromkeys(
+                        [one for one in stack.split(";") if "corgi/" in one and not is_outer(one)], int(count)
+                    )
+                )
             if total >= 20:
                 print(f"{name}: {role}, {total} samples", file=sys.stderr)
                 for title, counts, most in (("own", own, 6), ("within", within, 30)):
