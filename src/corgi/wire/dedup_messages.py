@@ -49,6 +49,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
     repeat_until_ms: int = 0  # as in ``PublishLater``
     settled_for: tuple[str, ...] | None = None
     unique: bool = False
+    not_before_ms: int = 0  # as in ``PublishLater``
 
     @property
     def is_delayed(self) -> bool:
@@ -61,6 +62,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("the length of timer_name", len(self.timer_name), 0, TIMER_NAME_BYTES_MAX)
         check_range("window_ms", self.window_ms, 0, WINDOW_MS_MAX if self.dedup_id else 0)
         check_range("due_ms", self.due_ms, -1, DUE_MS_MAX)
+        check_range("not_before_ms", self.not_before_ms, 0, DUE_MS_MAX)
         check_range("delay_ms", self.delay_ms, -1, DUE_MS_MAX // 2)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
         check_range("the length of settled_for", len(self.settled_for or ()), 0, GROUPS_MAX)
@@ -128,7 +130,7 @@ class PublishEachReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class PublishEachLater(WireRequest, frozen=True, array_like=True, gc=False):
-    """Like PublishEach, for timers. An item's ``after`` may name an earlier item. Its result has only ``due_ms``."""
+    """Like PublishEach, for timers. An item's ``after`` is ignored, and its result has only ``due_ms``."""
 
     TYPE: ClassVar[int] = 357
     REPLY_TYPE: ClassVar[int] = PublishEachReply.TYPE

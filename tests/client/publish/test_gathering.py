@@ -16,7 +16,6 @@ from corgi.client.publish.once import Once, publish_in_order
 from corgi.core.state import dedup
 from corgi.wire.dedup_messages import PublishEach, PublishEachLater, PublishOnce
 from corgi.wire.delay_messages import PublishLater
-from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 MANY = 100
@@ -104,18 +103,6 @@ async def test_later_publish_does_not_overtake_the_jobs_of_its_key_under_load(vi
     assert [n for n in await values(mq) if n >= 0] == [0, 1, 2]
 
 
-@pytest.mark.known_issue("concurrent-jobs-change-order")
-@pytest.mark.parametrize("cause", ["plain job", "failover"])
-async def test_unique_jobs_keep_their_place_among_concurrent_ones(virtual_cluster, mq, cause):
-    await mq.topics.create("t", kind="tasks", partitions=1)
-    await mq.submit("t", "-1")
-    if cause == "failover":
-        virtual_cluster.nodes.kill((await mq.topics.describe("t")).partitions[0].leader)
-    names = [None if cause == "plain job" and n % 2 else str(n) for n in range(MANY)]
-    await asyncio.gather(*[mq.submit("t", str(n), key="k", unique=name) for n, name in enumerate(names)])
-    expect(await values(mq), list(range(-1, MANY)))
-
-
 async def test_job_that_is_sent_again_stays_before_the_next_of_its_key(virtual_cluster, mq):
     await mq.topics.create("t", kind="tasks")
     await mq.submit("t", "-1", key="taken", unique="-1")
@@ -136,7 +123,7 @@ def publish_later(mq, numbers, value=str, **options):
 async def test_delayed_publishes_share_a_request(virtual_cluster, mq, sent, key):
     await mq.topics.create("t")
     timers = await publish_later(mq, range(MANY), key=key)
-    assert (sent[PublishLater], sent[PublishEachLater]) == (ALONE_MAX, 1)
+    assert (sent[PublishLater], sent[PublishEachLater]) == (1 if key else ALONE_MAX, 1)
     assert {one.id: one.due for one in (await mq.timers.list("t")).next} == {one.id: one.due for one in timers}
     await timers[50].cancel()
     await asyncio.sleep(19)
@@ -150,15 +137,7 @@ async def test_large_delayed_messages_overtake_none_of_their_key(virtual_cluster
     await publish_later(mq, range(MANY), lambda n: str(n) + " " * 70_000 * (n % 20 == 19), key="k")
     await asyncio.sleep(25)
     assert await values(mq) == list(range(MANY))
-    assert sent[PublishLater] == ALONE_MAX + 5
-
-
-async def test_timers_that_arrive_out_of_order_are_sent_at_most_three_times(virtual_cluster, mq, sent):
-    await mq.topics.create("t", partitions=1)
-    await asyncio.gather(*[mq.publish("t", str(n), key="k", delay="1s", timeout=20 + n % 2) for n in range(MANY)])
-    assert sent[PublishLater] <= 3 * MANY
-    await asyncio.sleep(2)
-    assert await values(mq) == list(range(MANY))
+    assert sent[PublishLater] == 1 + 5
 
 
 async def test_refused_delayed_message_fails_alone(virtual_cluster, mq):
@@ -198,8 +177,8 @@ async def test_repeated_request_reports_its_timers(virtual_cluster, mq, sent, mo
 
     monkeypatch.setattr(Gatherer, "_send_shared", twice)
     timers = await publish_later(mq, range(MANY), key="k", delay=delay)
-    assert (sent[PublishLater], sent[PublishEachLater]) == (ALONE_MAX, 2)
-    assert delay == "1ms" or [one.due for one in timers[ALONE_MAX:]] == [one.reply.due_ms for one in answers[0]]
+    assert (sent[PublishLater], sent[PublishEachLater]) == (1, 2)
+    assert delay == "1ms" or [one.due for one in timers[1:]] == [one.reply.due_ms for one in answers[0]]
     await asyncio.sleep(25)
     assert await values(mq) == list(range(MANY))
 

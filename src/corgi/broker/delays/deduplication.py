@@ -19,11 +19,10 @@ from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
-from corgi.broker.delays.requests import TIMER, check_repeatable
+from corgi.broker.delays.requests import TIMER, check_repeatable, due_time
 from corgi.broker.delays.timer_names import TimerNames
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
-from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
@@ -167,9 +166,7 @@ class Deduplication(Service):
 
     def _entry(self, message: PublishOnce, messages: Sequence[DecodedRecord]) -> DedupEntry:
         """Return the entry of a publish. Only a unique job needs its ``messages``. Raises CorgiError."""
-        due_ms = message.due_ms
-        if due_ms < 0 <= message.delay_ms:
-            due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms
+        due_ms = due_time(self._host, message)
         fields = _table_id(message), message.token, message.window_ms, due_ms, _portable_key(message)
         if message.settled_for is not None:
             return RetryEntry(*fields, message.topic, message.partition, message.settled_for)

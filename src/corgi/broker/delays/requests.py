@@ -58,12 +58,12 @@ from corgi.core.state.timer_keys import key_of, keyed_holders, name_holders, own
 from corgi.core.state.timer_table import Timer, id_of
 from corgi.core.state.timers import encode_ended, encode_timer, timer_record
 from corgi.wire import delay_messages as d
-from corgi.wire.dedup_messages import PublishEachLater, PublishEachReply, PublishOnceReply
+from corgi.wire.dedup_messages import PublishEachLater, PublishEachReply, PublishOnce, PublishOnceReply
 
 CANCELLED_PER_COMMAND = 1_000  # timers with one name
 _DUPLICATE = BY_CODE["duplicate"].number
 _DEDUP_IDS_FULL = BY_CODE["too-many-dedup-ids"].number
-_OF_SOME_TIMERS = (UNSETTLED, BY_CODE["out-of-order-sequence"].number, BY_CODE["overloaded"].number)
+_OF_SOME_TIMERS = (UNSETTLED, BY_CODE["overloaded"].number)
 
 
 class _AppendCallback:
@@ -106,6 +106,7 @@ class DelayRequests(Service):
         due_ms = self._checked_due_ms(place, message, payload)
         if place.check_size is not None and not self._knows_timer(place.group, message.id):
             check_capacity(place, payload)
+        # Until level 11: only the SDK of the previous release sets ``after``.
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, message.after)
 
         def applied(error: int, detail: str) -> None:  # a hot path, so only a failure starts a coroutine
@@ -133,9 +134,7 @@ class DelayRequests(Service):
         for item, batch in zip(message.items, batches, strict=True):
             _check_unnamed(item)
             due_ms = self._checked_due_ms(place, item, batch)
-            follows = item.after in due and due[item.after] <= due_ms  # the batch is stored whole or not at all
-            after = b"" if follows else item.after
-            records.append(timer_record(item.id, due_ms, item.topic, item.partition, batch, now_ms, after))
+            records.append(timer_record(item.id, due_ms, item.topic, item.partition, batch, now_ms))
             due[item.id] = due_ms
         if not has_capacity(place):
             return self._earlier_attempts(place.group, message, due)
@@ -162,10 +161,8 @@ class DelayRequests(Service):
 
     def _checked_due_ms(self, place: PartitionRoute, message: d.PublishLater, batch: memoryview) -> int:
         """Return a timer's due time. Raises CorgiError if its partition would refuse the verified batch."""
-        due_ms = message.due_ms if message.due_ms >= 0 else required(self._host.timekeeper.date_ms()) + message.delay_ms
+        due_ms = due_time(self._host, message)
         check_writable(place.due_at(due_ms), batch, later=True)
-        if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
-            return message.not_before_ms
         return due_ms
 
     def _knows_timer(self, group: GroupId, id_: bytes) -> bool:
@@ -420,6 +417,16 @@ def _started(group: PaxosGroup, due: dict[bytes, int]) -> Iterator[dict[bytes, i
 STARTED = QueryKind(67, dict[bytes, int], dict[bytes, int], _started)
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)
 TIMERS = QueryKind(8, TimerQuery, TimerPage, _timers)
+
+
+def due_time(host: ServiceHost, message: d.PublishLater | PublishOnce) -> int:
+    """Return a message's due time, or -1 if it is not delayed. Raises CorgiError."""
+    if message.due_ms >= 0 or message.delay_ms < 0:
+        return message.due_ms
+    due_ms = required(host.timekeeper.date_ms()) + message.delay_ms
+    if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
+        return message.not_before_ms
+    return due_ms
 
 
 def check_repeatable(host: ServiceHost, group: GroupId, until_ms: int) -> None:

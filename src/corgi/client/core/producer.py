@@ -350,6 +350,17 @@ class Producer:
         deferred: list[Outcome] = [record for records in self._deferred.values() for record in records]
         return [*deferred, *self.sender.unfinished()]
 
+    def unfinished_with(self, topic: str, key: bytes | None, partition: int | None) -> list[Outcome]:
+        """Return the pending outcomes in a key's partition, or without a key in ``partition``."""
+        if not self.buffered:
+            return []
+        pending: list[Outcome] = [*self._deferred.get(topic, ())]
+        for lanes in self._lanes:
+            if (lane := lanes.get(topic)) is not None:
+                at = (partition or 0) if key is None else lane.keyed[key]
+                pending += [batch for queue in lane.queues[at : at + 1] for batch in queue.unfinished()]
+        return [outcome for outcome in pending if not outcome.done]
+
     def advance(self, now: float) -> None:
         self.sender.advance(now)
         if self._space_waiters:  # another topic may have turned out to be full

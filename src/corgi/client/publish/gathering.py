@@ -3,8 +3,7 @@
 Such a request stores all of its items or none. An item without a result is sent again with its token, so a late copy of
 the shared request cannot store it twice. An item that is sent alone gets its own error, if it was the one refused.
 
-So an item in a shared request can be overtaken. A timer names its predecessor, which prevents that (``timer_order``).
-A delayed or unique job with a key has none, so it is sent alone and at once.
+The first call of a key (``call_order``) takes the calls that wait behind it into the same request.
 
 Invariant: a publish reports a refusal only if no request that carried it is in doubt.
 """
@@ -14,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -22,6 +21,8 @@ from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.records import Header
+from corgi.client.publish.call_order import CallOrder, Turn
+from corgi.client.publish.timer_order import LastDueTimes
 from corgi.client.transport.requests import ask, ask_for, error_in, retryable_error, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import WriteCall, current_call, write_call
@@ -37,6 +38,7 @@ from corgi.wire.dedup_messages import (
 from corgi.wire.delay_messages import PublishLater, PublishLaterReply
 
 ALONE_MAX = 16  # publishes in flight, up to which each has its own request at once
+SAME_DEADLINE_S = 0.1  # calls of a key whose deadlines differ by less can share a request
 
 
 class Item(NamedTuple):
@@ -44,7 +46,6 @@ class Item(NamedTuple):
 
     Attributes:
         marks: The result of ``marks_in``.
-        is_ordered: Later calls must not overtake it.
     """
 
     request: PublishOnce | PublishLater
@@ -52,7 +53,13 @@ class Item(NamedTuple):
     group: int
     bytes_max: int
     marks: tuple[Header, ...]
-    is_ordered: bool = False
+
+    @property
+    def kind(self) -> object:
+        """What the items of a shared request have in common."""
+        request = self.request
+        options = (request.is_delayed, request.window_ms) if isinstance(request, PublishOnce) else None
+        return request.topic, request.partition, options, self.marks
 
     def fits(self, count: int, size: int) -> bool:
         """Return whether it can join this many items of this total size."""
@@ -65,20 +72,44 @@ def marks_in(headers: Sequence[Header]) -> tuple[Header, ...]:
 
 
 class _Outcome(NamedTuple):
-    """What a shared request has yielded for one item. With neither a reply nor an error, it must be sent again."""
+    """What a shared request has yielded for one item. With neither a reply nor an error, it must be sent again.
+
+    Attributes:
+        is_hindered: The request was refused because of other items, which now have their replies.
+    """
 
     reply: PublishOnceReply | None
     error: CorgiError | None
     in_doubt: bool
+    is_hindered: bool = False
+
+
+class _Offer(NamedTuple):
+    """The item of a call that waits in its lane."""
+
+    item: Item
+    deadline: float
+    call: WriteCall | None
 
 
 @dataclass(slots=True)
 class _Gathering:
-    """The items of a request that has not been sent yet, and the futures of their callers."""
+    """The items of a request that has not been sent yet, and the futures and turns of their callers."""
 
-    items: list[Item]
-    futures: list[asyncio.Future[_Outcome]]
+    items: list[Item] = field(default_factory=list)
+    futures: list[asyncio.Future[_Outcome]] = field(default_factory=list)
+    turns: list[Turn] = field(default_factory=list)
     size: int = 0
+
+    def add(self, item: Item, future: asyncio.Future[_Outcome], turn: Turn | None, call: WriteCall | None) -> None:
+        self.items.append(item)
+        self.futures.append(future)
+        self.size += len(item.batch)
+        if turn is not None:
+            self.turns.append(turn)
+            turn.holders += 1
+        if call is not None:
+            call.unfinished += 1  # it remains so if the caller is cancelled
 
 
 class Gatherer:
@@ -86,38 +117,50 @@ class Gatherer:
 
     def __init__(self, shell: Shell) -> None:
         self.shell = shell
+        self.order = CallOrder(shell)
+        self._due_times = LastDueTimes()
         self._in_flight = 0
         self._open: dict[object, _Gathering] = {}
         self._sending: set[asyncio.Task[None]] = set()
 
     async def send(self, item: Item, timeout_s: float) -> PublishOnceReply:
-        """Publish an item, as a step of a ``write_call``. Raises CorgiError."""
+        """Publish an item in the running task's turn, as a step of a ``write_call``. Raises CorgiError."""
+        shell, turn, began = self.shell, self.order.current(), self.shell.loop.time()
         self._in_flight += 1
         try:
-            if item.is_ordered:
-                return await self.send_alone(item, timeout_s)
-            began = self.shell.loop.time()
-            reply = await self._share(item, timeout_s)
-            return reply or await self.send_alone(item, time_left(self.shell, timeout_s, began))
+            reply, left_s = None, timeout_s
+            while reply is None:
+                outcome = await self._share(item, turn, left_s)
+                reply = outcome and _result_of(outcome, current_call())
+                left_s = timeout_s if reply else time_left(shell, timeout_s, began)
+                if reply is None and (outcome is None or not outcome.is_hindered):
+                    reply = await self.send_alone(item, await self.order.wait(left_s) if outcome else left_s)
         finally:
             self._in_flight -= 1
+        if not reply.duplicate:
+            self._due_times.note(item.request, reply.due_ms)
+        return reply
 
-    async def _share(self, item: Item, timeout_s: float) -> PublishOnceReply | None:
-        """Under load, send an item in a shared request. Return None if it still needs its own. Raises CorgiError."""
-        if self._in_flight <= ALONE_MAX:
-            return None
-        if not self._can_share(item):
-            if self._sending and isinstance(item.request, PublishLater):  # before its predecessor, it would be refused
-                self._open.clear()
-                await asyncio.sleep(0)
-            return None
-        future = self._gather(item, timeout_s)
-        if (call := current_call()) is not None:
-            call.unfinished += 1  # it remains so if the caller is cancelled
-        outcome = await future
+    async def _share(self, item: Item, turn: Turn | None, timeout_s: float) -> _Outcome | None:
+        """Wait for an item's turn. Under load, send it in a shared request. Raises "timeout"."""
+        call, outcome = current_call(), None
+        if turn is not None:
+            began = self.shell.loop.time()
+            await self.order.until_stored(turn, timeout_s)
+            if turn.previous is not None:
+                offer = _Offer(item, began + timeout_s, call) if self._can_share(item) else None
+                outcome = await self.order.until_first(turn, time_left(self.shell, timeout_s, began), offer)
+                if outcome is None:  # plain publishes may have left the lane meanwhile
+                    await self.order.until_stored(turn, time_left(self.shell, timeout_s, began))
+            timeout_s = time_left(self.shell, timeout_s, began)
+        if outcome is None:
+            is_busy = self._in_flight > ALONE_MAX or (turn is not None and turn.following is not None)
+            if not (is_busy and self._can_share(item)):
+                return None
+            outcome = await self._gather(item, turn, call, timeout_s)
         if call is not None:
             call.unfinished -= 1
-        return _result_of(outcome, call)
+        return outcome
 
     async def send_in_order(
         self, items: Sequence[Item], timeout_s: float, report: Callable[[Item, PublishOnceReply | CorgiError], None]
@@ -162,27 +205,27 @@ class Gatherer:
         is_named = isinstance(item.request, PublishOnce) and item.request.timer_name
         return is_served and not is_named and item.fits(1, len(item.batch))
 
-    def _gather(self, item: Item, timeout_s: float) -> asyncio.Future[_Outcome]:
+    def _gather(
+        self, item: Item, turn: Turn | None, call: WriteCall | None, timeout_s: float
+    ) -> asyncio.Future[_Outcome]:
         self.shell.check_loop()
-        request = item.request
-        kind = (request.is_delayed, request.window_ms) if isinstance(request, PublishOnce) else None
-        key = request.topic, request.partition, kind, timeout_s, item.marks
+        key = item.kind, timeout_s
         gathering = self._open.get(key)
         if gathering is None or not item.fits(len(gathering.items), gathering.size):
-            gathering = self._open[key] = _Gathering([], [])
+            gathering = self._open[key] = _Gathering()
             task = self.shell.loop.create_task(self._flush(key, gathering, timeout_s))
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
         future: asyncio.Future[_Outcome] = self.shell.loop.create_future()
-        gathering.items.append(item)
-        gathering.futures.append(future)
-        gathering.size += len(item.batch)
+        gathering.add(item, future, turn, call)
         return future
 
     async def _flush(self, key: object, gathering: _Gathering, timeout_s: float) -> None:
         if self._open.get(key) is gathering:
             del self._open[key]
         try:
+            for turn in gathering.turns.copy():
+                _take_following(gathering, turn, self.shell.loop.time() + timeout_s)
             for future, outcome in zip(
                 gathering.futures, await self._send_shared(gathering.items, timeout_s), strict=True
             ):
@@ -191,12 +234,13 @@ class Gatherer:
         finally:
             for future in gathering.futures:
                 future.cancel()
+            for turn in gathering.turns:
+                self.order.release(turn)
 
     async def send_alone(self, item: Item, timeout_s: float) -> PublishOnceReply:
         """Like ``send``, with a request of its own that is sent at once."""
-        asking = partial(
-            ask_for, self.shell, item.request, group=item.group, payload=(item.batch,), timeout_s=timeout_s
-        )
+        request = self._due_times.applied_to(item.request)
+        asking = partial(ask_for, self.shell, request, group=item.group, payload=(item.batch,), timeout_s=timeout_s)
         if isinstance(item.request, PublishOnce):
             return await asking(PublishOnceReply)
         return PublishOnceReply(OK, due_ms=(await asking(PublishLaterReply)).due_ms)
@@ -204,7 +248,7 @@ class Gatherer:
     async def _send_shared(self, items: Sequence[Item], timeout_s: float) -> list[_Outcome]:
         first = items[0]
         kind = PublishEach if isinstance(first.request, PublishOnce) else PublishEachLater
-        requests: tuple[Any, ...] = tuple([item.request for item in items])
+        requests: tuple[Any, ...] = tuple([self._due_times.applied_to(item.request) for item in items])
         request = kind(first.request.topic, first.request.partition, requests)
         batches = (b"".join([item.batch for item in items]),)
         try:
@@ -217,12 +261,28 @@ class Gatherer:
         if (refusal := error_in(answer)) is not None:
             in_doubt = asked.in_doubt or refusal.in_doubt  # it may then be stored, and forgotten during further retries
             return [_Outcome(None, refusal if in_doubt else None, in_doubt)] * len(items)
-        return [_Outcome(reply, None, asked.in_doubt) for reply in cast("PublishEachReply", answer).results]
+        replies = cast("PublishEachReply", answer).results
+        is_hindered = any(replies) and not asked.in_doubt
+        return [_Outcome(reply, None, asked.in_doubt, is_hindered) for reply in replies]
+
+
+def _take_following(gathering: _Gathering, turn: Turn, deadline: float) -> None:
+    """Add the calls that wait directly behind a turn to its request, as far as they can share it."""
+    kind = gathering.items[0].kind
+    while (following := turn.following) is not None and following.offer is not None:
+        item, own_deadline, call = cast("_Offer", following.offer)
+        waiter = following.waiter
+        if waiter is None or waiter.done() or not item.fits(len(gathering.items), gathering.size):
+            return
+        if item.kind != kind or abs(own_deadline - deadline) > SAME_DEADLINE_S:
+            return
+        following.waiter = None
+        gathering.add(item, waiter, turn := following, call)
 
 
 def _result_of(outcome: _Outcome, call: WriteCall | None) -> PublishOnceReply | None:
     """Note an outcome in a call, and return its reply. Raises its error."""
-    reply, error, in_doubt = outcome
+    reply, error, in_doubt, _ = outcome
     if call is not None:
         call.has_effect |= in_doubt or (reply is not None and not reply.duplicate)
     if error is not None:

@@ -14,6 +14,7 @@ from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.call_order import lane_of
 from corgi.client.publish.gathering import Gatherer, Item, marks_in
 from corgi.client.publish.timers import Timer, Timers, due_time
 from corgi.client.publish.timers import timer_id as public_timer_id
@@ -122,11 +123,12 @@ async def send_once(
     """Publish a key, a value and headers. Return the partition, and the result of the first publish."""
     shell = gatherer.shell
     request, batch, selector = _draft(shell, fields, timestamp, once, token, unique)
-    began = shell.loop.time()
-    route = await route_of(shell, topic_name(topic), timeout_s)
-    timeout_s = time_left(shell, timeout_s, began) or shell.options.publish_timeout_s
-    item = _addressed(route, request, batch, selector, fields, partition)
-    return item.request.partition, await gatherer.send(item, timeout_s)
+    with gatherer.order.enter(lane_of(topic, fields[0], partition, request.is_delayed)):
+        began = shell.loop.time()
+        route = await route_of(shell, topic_name(topic), timeout_s)
+        timeout_s = time_left(shell, timeout_s, began) or shell.options.publish_timeout_s
+        item = _addressed(route, request, batch, selector, fields, partition)
+        return item.request.partition, await gatherer.send(item, timeout_s)
 
 
 def _draft(
@@ -154,10 +156,9 @@ def _addressed(
     route: TopicRoute, request: PublishOnce, batch: bytes, selector: bytes, fields: Fields, partition: int | None
 ) -> Item:
     key, _, headers = fields
-    is_ordered = not request.dedup_id and (key is not None or partition is not None)
     partition = partition_of_id(route, selector, key, partition)
     request = replace(request, topic=route.topic, partition=partition)
-    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers), is_ordered)
+    return Item(request, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers))
 
 
 def _identity(

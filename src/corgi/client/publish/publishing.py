@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypedDict, TypeVar, Unpack, overload
@@ -28,6 +28,7 @@ from corgi.client.core.congestion import LAST_ANSWER_S
 from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
+from corgi.client.publish.call_order import lane_of
 from corgi.client.publish.direct import DirectPublisher
 from corgi.client.publish.gathering import Gatherer
 from corgi.client.publish.job_options import Expiry, job_headers
@@ -95,8 +96,9 @@ class Publisher:
         self._shell = shell
         self._producer = shell.core.producer
         self._stalled_until = 0.0  # publishing has stalled: until then, a full buffer fails without waiting
-        self.timers = Timers(shell)
         self._gatherer = Gatherer(shell)
+        self._order = self._gatherer.order
+        self.timers = Timers(shell, self._gatherer)
         self._direct = DirectPublisher(shell, self._await_receipt)
 
     @overload
@@ -169,9 +171,16 @@ class Publisher:
         if priority is not None or expires is not None:
             headers = job_headers(headers, priority, expires, self._shell.wall)
             if not self._producer.knows(topic_name(topic)):
-                began = self._shell.loop.time()
-                await route_of(self._shell, topic, timeout_s)
-                timeout_s = time_left(self._shell, timeout_s, began)
+                with self._order.enter(lane_of(topic, key, partition, delay is not None or deliver_at is not None)):
+                    began = self._shell.loop.time()
+                    await route_of(self._shell, topic, timeout_s)
+                    self._check_job_options(topic, priority, expires)
+                    publish: Callable[..., Awaitable[Receipt | Timer]] = self.publish
+                    return await publish(
+                        topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition, acks=acks,
+                        timeout=time_left(self._shell, timeout_s, began) or None, delay=delay, deliver_at=deliver_at,
+                        dedup_id=dedup_id, dedup_for=dedup_for, timer_id=timer_id, replace=replace,
+                    )  # fmt: skip
             self._check_job_options(topic, priority, expires)
         once = dedup_id is not None or dedup_for is not None or timer_id is not None
         if once or replace or delay is not None or deliver_at is not None:
@@ -192,10 +201,8 @@ class Publisher:
                 self._gatherer, self.timers, *fields, dedup_id=dedup_id, dedup_for=dedup_for, timer_id=timer_id,
                 delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
-        if self._producer.full:
-            began = self._shell.loop.time()
-            await self._wait_for_space(timeout_s or self._shell.options.publish_timeout_s, topic)
-            timeout_s = time_left(self._shell, timeout_s, began)
+        if self._order.last or self._producer.full:
+            timeout_s = await self._wait_for_turn(topic, key, partition, timeout_s)
         outcome, index = self._enqueue(topic, value, key, headers, timestamp, partition, acks, timeout_s)
         if outcome.done:
             return receipt_of(outcome, index)
@@ -373,7 +380,8 @@ class Publisher:
         time_ms = timing.expected_ms(int(self._shell.wall() * 1000)) if timestamp is None else milliseconds(timestamp)
         message = TimedMessage(topic_name(topic), partition, (key, value, headers, time_ms), timing)
         timeout_s = timeout_s or self._shell.options.publish_timeout_s
-        (timer,) = await publish_together(self._shell, self.timers, [message], timeout_s)
+        with self._order.enter(lane_of(topic, key, partition, True)):
+            (timer,) = await publish_together(self._shell, self.timers, [message], await self._order.wait(timeout_s))
         return timer
 
     def _check_job_options(self, topic: str, priority: int | None, expires: Expiry | None) -> None:
@@ -502,6 +510,18 @@ class Publisher:
         await asyncio.sleep(0)
 
     # Waiting
+
+    async def _wait_for_turn(self, topic: str, key: Key, partition: int | None, timeout_s: float) -> float:
+        """Wait until a plain message can be added to its batch, and return the remaining timeout."""
+        began = self._shell.loop.time()
+        with self._order.enter(lane_of(topic, key, partition, False)):
+            if (turn := self._order.current()) is not None:
+                await self._order.until_first(turn, timeout_s)
+            if self._producer.full:
+                left_s = time_left(self._shell, timeout_s or self._shell.options.publish_timeout_s, began)
+                await self._wait_for_space(left_s, topic)
+            self._order.leave()  # the turn may be that of a submit, which also waits for the outcome
+        return time_left(self._shell, timeout_s, began)
 
     async def _wait_for_space(self, timeout_s: float | None, topic: str | None = None) -> None:
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -37,8 +37,8 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.pages import Page, bad_cursor
+from corgi.client.publish.call_order import lane_of
 from corgi.client.publish.gathering import Gatherer, Item, marks_in
-from corgi.client.publish.timer_order import LaneEntry, Lanes
 from corgi.client.transport.requests import ask_for, error_in, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes, write_call
@@ -54,7 +54,6 @@ from corgi.wire.delay_messages import (
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
 
 ID_BYTES = 12  # random: long enough to be unique, and short because every replica keeps it in memory
-LAST_DUE_MAX = 1_024  # remembered pairs of partition and delay
 NAME_ATTEMPTS_MAX = 10  # to act on a named timer that is being replaced
 FIRE_S = 30.0  # for one request, which publishes many messages
 
@@ -156,12 +155,10 @@ class TimerList(msgspec.Struct, frozen=True):
 class Timers:
     """Lists, cancels and fires delayed messages. Available as `mq.timers`."""
 
-    def __init__(self, shell: Shell) -> None:
+    def __init__(self, shell: Shell, gatherer: Gatherer | None = None) -> None:
         self._shell = shell
         self._find: Callable[[Shell, str], Awaitable[tuple[str, int]]] = _as_given  # ``SubmitApi`` replaces it
-        self._lanes = Lanes()
-        self._gatherer = Gatherer(shell)
-        self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
+        self._gatherer = gatherer or Gatherer(shell)
 
     async def list(self, topic: str | None = None, *, limit: int = 100) -> TimerList:
         """List the pending timers that are due first.
@@ -309,45 +306,17 @@ class Timers:
         batch = encode_batch([(key, value, headers, time_ms)])
         identity = _shared_identity.get() or _Identity()
         id_ = identity.id = identity.id or bytes.fromhex(self._shell.token() + self._shell.token())[:ID_BYTES]
-        # The lane is entered before the first await, so that it has the order of the calls.
-        ordered = key is not None or partition is not None
-        lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
-        with self._lanes.enter(lane, id_) as entry:
+        with self._gatherer.order.enter(lane_of(topic, key, partition, True)):
             began = self._shell.loop.time()
             route = await route_of(self._shell, topic, timeout_s)
-            timeout_s = time_left(self._shell, timeout_s, began)
+            timeout_s = time_left(self._shell, timeout_s, began) or self._shell.options.publish_timeout_s
             if identity.partition is None:
                 identity.partition = choose_partition(route, key, partition, self._shell.chance())
             partition = identity.partition
             message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
             item = Item(message, batch, int(route.groups[partition]), route.batch_bytes_max, marks_in(headers))
-            due_ms = await self._store(message, item, lane, entry, timeout_s)
-        return Timer(self, timer_id(topic, partition, id_), topic, partition, due_ms)
-
-    async def _store(
-        self, message: PublishLater, item: Item, lane: Hashable, entry: LaneEntry, timeout_s: float
-    ) -> int:
-        """Send a request until it is stored after its predecessor, and return its due time."""
-        same_delay = (message.topic, message.partition, message.delay_ms)
-        timeout_s = timeout_s or self._shell.options.publish_timeout_s
-        send = self._gatherer.send
-        while True:
-            after = b"" if entry.previous is None else entry.previous.id
-            not_before_ms = self._last_due_ms.get(same_delay, 0) if message.due_ms < 0 else 0
-            attempt = msgspec.structs.replace(message, after=after, not_before_ms=not_before_ms)
-            try:
-                reply = await send(Item(attempt, *item[1:]), timeout_s)
-            except CorgiError as error:
-                if error.code != "out-of-order-sequence" or not after:
-                    raise
-                await self._lanes.wait_after_refusal(lane, entry)
-                send = self._gatherer.send_alone  # one that cannot share a request would overtake it again
-                continue
-            if message.due_ms < 0:
-                if len(self._last_due_ms) >= LAST_DUE_MAX and same_delay not in self._last_due_ms:
-                    self._last_due_ms.clear()
-                self._last_due_ms[same_delay] = reply.due_ms
-            return reply.due_ms
+            reply = await self._gatherer.send(item, timeout_s)
+        return Timer(self, timer_id(topic, partition, id_), topic, partition, reply.due_ms)
 
 
 async def _as_given(_: Shell, id_: str) -> tuple[str, int]:

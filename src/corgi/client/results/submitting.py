@@ -18,8 +18,8 @@ from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STA
 from corgi.client.arguments import Duration, Headers, OwnHeaders, as_bytes, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.call_order import Lane, lane_of
 from corgi.client.publish.direct import can_be_read_again
-from corgi.client.publish.gathering import Gatherer
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Publisher, Value
@@ -45,8 +45,7 @@ REFUSAL_WAIT_S = 0.1  # for the end of a request's publish, which has the same t
 EXPIRY_WAIT_S = 2.0  # for the leader to end an overdue job that holds a unique name
 NAME_ATTEMPTS = 5  # for a timer's name whose holders keep ending
 _NOT_ONCE = Once(None, None, None, None, None)
-
-
+_PLAIN_OPTIONS = RequestOptions.__optional_keys__ | {"timeout", "expires"}
 _NAMED_OPTIONS = RequestOptions.__optional_keys__ | {"name", "timeout", "expires", "delay", "deliver_at"}
 
 
@@ -78,12 +77,15 @@ class Submitter:
         self.watch = JobWatch(shell)
         self._shell = shell
         self._publisher = publisher
-        self._gatherer = Gatherer(shell)
+        self._gatherer = publisher._gatherer
 
     async def submit(
         self, topic: str, value: Value, decode: Callable[[bytes], R], options: SubmitOptions, *, request: bool = False
     ) -> SubmittedJob[R]:
         """Implement ``Corgi.submit``."""
+        if options and (lane := self._lane_to_enter(topic, options)) is not None:
+            with self._gatherer.order.enter(lane):
+                return await self.submit(topic, value, decode, options, request=request)
         _check_options(options, SubmitOptions.__optional_keys__, "submit")
         if options and (timeout := options.get("timeout")) is not None:
             timeout_s, began = seconds(timeout, "timeout"), self._shell.loop.time()
@@ -99,9 +101,9 @@ class Submitter:
         if options:
             check_job_options(topic, route.settings, priority, expires=expires is not None)
             if options.get("name") is not None:
-                return await self._submit_named(route, value, decode, options, headers)
+                return await self._submit_named(route, value, decode, await self._in_turn(options), headers)
             if options.get("debounce") is not None or options.get("debounce_max") is not None:
-                address = await submit_debounced(self._shell, route, value, headers, options)
+                address = await submit_debounced(self._shell, route, value, headers, await self._in_turn(options))
                 return SubmittedJob(self.watch, address, decode)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
         if options.get("unique") is not None:
@@ -115,6 +117,20 @@ class Submitter:
             timeout=options.get("timeout"),
         )  # fmt: skip
         return self._stored(token, expiry_of(headers) or 0, decode, receipt)
+
+    def _lane_to_enter(self, topic: str, options: SubmitOptions) -> Lane | None:
+        """Return the lane of a job that may wait before it is in a batch, unless the call has its turn."""
+        is_known = type(topic) is str and topic in self._shell.core.routing.topics
+        if (is_known and options.keys() <= _PLAIN_OPTIONS) or self._gatherer.order.current() is not None:
+            return None
+        is_delayed = any(options.get(name) is not None for name in ("delay", "deliver_at", "debounce"))
+        return lane_of(topic, options.get("key"), options.get("partition"), is_delayed)
+
+    async def _in_turn(self, options: SubmitOptions) -> SubmitOptions:
+        """Wait for the earlier calls of a job's key, and return its options with the remaining timeout."""
+        timeout = options.get("timeout")
+        left_s = await self._gatherer.order.wait(0.0 if timeout is None else seconds(timeout, "timeout"))
+        return {**options, "timeout": left_s or None}
 
     def prepare(self, topic: str, headers: Headers | None, priority: int | None) -> PreparedJob | None:
         """Prepare a plain job in any thread. Return None if ``submit`` must wait for something, or refuse it."""
