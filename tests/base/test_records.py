@@ -6,6 +6,7 @@ import gzip
 import struct
 import subprocess
 import sys
+from contextlib import suppress
 from typing import Any
 
 import cramjam
@@ -24,6 +25,7 @@ from corgi.base.records import (
     decode_batch,
     encode_batch,
     iter_batch,
+    read_batch,
     restamped,
 )
 from waiting import PATIENCE_S
@@ -305,3 +307,25 @@ def test_pick_finds_records_of_every_size() -> None:
     for parity in (0, 1):
         picked = decode_batch(batch.pick(range(parity, len(sizes), 2)))
         assert [len(record.value) for record in picked] == sizes[parity::2]
+
+
+@given(records, records, st.binary(min_size=4, max_size=4))
+def test_lenient_readers_replace_invalid_bytes_of_header_names(
+    before: list[Any], after: list[Any], name: bytes
+) -> None:
+    marked = [*before, (b"k", None, [("", None), ("@#$%\0@#$%", b"\xff")], TIME), *after]
+    batch = signed(encode_batch(marked).replace(b"@#$%\0@#$%", name + b"\0\xffabc"))
+    replaced = "".join("?" if "\udc80" <= one <= "\udcff" else one for one in name.decode(errors="surrogateescape"))
+    marked[len(before)][2][1] = (f"{replaced}\0?abc", b"\xff")
+    for found in (read_batch(batch, lenient=True), iter_batch(batch, lenient=True), OpenBatch(batch).lenient()):
+        assert [(one.key, one.value, one.headers, one.timestamp) for one in found] == marked
+    assert error_of(batch) == "corrupt-batch"
+
+
+@given(records, st.data())
+def test_lenient_readers_raise_only_corgi_errors(fields: list[Any], data: st.DataObject) -> None:
+    batch = bytearray(encode_batch([(None, None, [("name", None)], TIME), *fields]).replace(b"name", b"\xffame"))
+    for _ in range(3):
+        batch[data.draw(st.integers(HEADER_BYTES, len(batch) - 1))] = data.draw(st.integers(0, 255))
+    with suppress(CorgiError):
+        read_batch(signed(bytes(batch)), lenient=True)

@@ -211,7 +211,7 @@ def unwrap(fields: RecordFields) -> RecordFields:
     if position is None or value is None or not position.isdigit():
         return fields
     try:
-        record = next(islice(iter_batch(value), int(position[:9]), None), None)
+        record = next(islice(iter_batch(value, lenient=True), int(position[:9]), None), None)
     except CorgiError:
         record = None
     if record is None:  # an application has set the header on an ordinary message

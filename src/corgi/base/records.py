@@ -11,6 +11,7 @@ import struct
 from array import array
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import cache
+from itertools import islice
 from typing import NamedTuple
 
 lazy import crc32c
@@ -32,6 +33,7 @@ from corgi.base.command import Buffer
 from corgi.base.compiled_codec import CorruptRecordError, DecodedRecord, decoder, encoder
 from corgi.base.compression import codec_number, compress, decompress
 from corgi.base.errors import CorgiError
+from corgi.base.header_names import with_valid_names
 from corgi.base.limits import BATCH_BYTES_MAX
 
 Header = tuple[str, bytes | None]
@@ -213,12 +215,19 @@ def decode_internal_batch(batch: Buffer, topic: str) -> list[Record]:
         raise CorgiError("corrupt-batch", f"a batch of {topic} does not decode") from None
 
 
-def read_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False) -> list[DecodedRecord]:
-    """Like ``decode_batch``, but return the codec's record objects. ``checked`` skips checksum verification."""
+def read_batch(
+    batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False, lenient: bool = False
+) -> list[DecodedRecord]:
+    """Like ``decode_batch``, but return the codec's record objects. ``checked`` skips checksum verification.
+
+    ``lenient`` also reads header names that are not UTF-8, which a plain topic may have. Apply rules never pass it.
+    """
     plain = _uncompressed(batch, bytes_max, checked)
     try:
         return list(decoder(plain))
     except (CorruptRecordError, UnicodeDecodeError, ValueError) as error:
+        if lenient and isinstance(error, UnicodeDecodeError):
+            return list(_decoded(with_valid_names(plain)))
         raise _damaged(error) from None
 
 
@@ -227,15 +236,29 @@ def may_hold(batch: Buffer, some: bytes) -> bool:
     return bool(batch[ATTRIBUTES_AT] & ATTRIBUTE_CODEC) or some in bytes(batch)
 
 
-def iter_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False) -> Iterator[DecodedRecord]:
+def iter_batch(
+    batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False, lenient: bool = False
+) -> Iterator[DecodedRecord]:
     """Like ``read_batch``, but lazy: slower in total, and errors are raised during iteration."""
-    yield from _decoded(_uncompressed(batch, bytes_max, checked))
+    yield from (_decoded_leniently if lenient else _decoded)(_uncompressed(batch, bytes_max, checked))
 
 
 def _decoded(plain: Buffer) -> Iterator[DecodedRecord]:
     try:
         yield from decoder(plain)
     except (CorruptRecordError, UnicodeDecodeError, ValueError) as error:
+        raise _damaged(error) from None
+
+
+def _decoded_leniently(plain: Buffer) -> Iterator[DecodedRecord]:
+    count = 0
+    try:
+        for record in decoder(plain):
+            yield record
+            count += 1
+    except UnicodeDecodeError:
+        yield from islice(_decoded(with_valid_names(plain)), count, None)
+    except (CorruptRecordError, ValueError) as error:
         raise _damaged(error) from None
 
 
@@ -263,6 +286,10 @@ class OpenBatch:
     def __iter__(self) -> Iterator[DecodedRecord]:
         """Iterate over the codec's record objects, with offsets based on the header. Raises "corrupt-batch"."""
         return _decoded(self._plain)
+
+    def lenient(self) -> Iterator[DecodedRecord]:
+        """Iterate likewise, but also read header names that are not UTF-8."""
+        return _decoded_leniently(self._plain)
 
     def only(self, kept: Sequence[bool]) -> bytes:
         """Return a batch of the records whose flag in ``kept`` is true.

@@ -132,7 +132,7 @@ KAFKA_KEYS: dict[str, Applied | Fixed] = {
         "604800000", Kind.LONG, "how long the new records of a small compacted topic wait for compaction",
         treatment=Treatment.HONOURED),
 
-    "max.decompressed.message.bytes": _only("2147483639", Kind.INT, "a node does not decompress batches to store them"),
+    "max.decompressed.message.bytes": _only("2147483639", Kind.INT, "batches are limited by their stored size"),
     # Its value depends on the topic's replicas; see ``TopicKeys``.
     MIN_ISR: Fixed(
         "a majority", Kind.INT, "every acknowledged write is on a majority of the replicas; lower values hold too",

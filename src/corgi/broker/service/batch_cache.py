@@ -34,7 +34,7 @@ class StoredBatch:
         header = self._open.header
         self.offsets: Sequence[int] = range(base, base + header.record_count)
         if header.record_count != header.last_offset_delta + 1:
-            self.offsets = [record.offset - header.base_offset + base for record in self._open]
+            self.offsets = [record.offset - header.base_offset + base for record in self._open.lenient()]
 
     @property
     def is_dense(self) -> bool:
@@ -49,14 +49,14 @@ class StoredBatch:
     def expired(self, offsets: Sequence[Offset], now_ms: int) -> list[Offset]:
         """Return those of these offsets whose message is past its expiry time."""
         if self._expiries is None:
-            times = [expiry_of(record.headers) for record in self._open]
+            times = [expiry_of(record.headers) for record in self._open.lenient()]
             self._expiries = {at: time for at, time in zip(self.offsets, times, strict=True) if time is not None}
         return [offset for offset in offsets if self._expiries.get(offset, now_ms + 1) <= now_ms]
 
     def retried_for_others(self, offsets: Sequence[Offset], topic: str, group: str) -> list[Offset]:
         """Return those of these offsets whose message is a copy that a retry made for another consumer group."""
         if self._retries is None:
-            groups = [retried_for(topic, record) for record in self._open]
+            groups = [retried_for(topic, record) for record in self._open.lenient()]
             self._retries = {at: name for at, name in zip(self.offsets, groups, strict=True) if name}
         return [offset for offset in offsets if self._retries.get(offset, group) != group]
 
@@ -101,7 +101,7 @@ class BatchCache:
         positions = batch.positions(offsets)
         if not positions:
             return {}
-        records = iter_batch(batch.cut(list(positions.values())), checked=True)
+        records = iter_batch(batch.cut(list(positions.values())), checked=True, lenient=True)
         return dict(zip(map(Offset, positions), records, strict=True))
 
     def drop(self, key: Hashable) -> None:

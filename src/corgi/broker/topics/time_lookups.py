@@ -270,7 +270,7 @@ class _Search:
         header, start = parse_header(batch), self._log.start
         shift = entry.base_offset - header.base_offset
         try:
-            for one in iter_batch(batch, checked=True):
+            for one in iter_batch(batch, checked=True, lenient=True):
                 if one.offset + shift >= start:
                     yield Offset(one.offset + shift), one.timestamp
         except CorgiError:

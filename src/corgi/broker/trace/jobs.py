@@ -67,7 +67,7 @@ class StoredBatch(NamedTuple):
         """Yield the offset and content of each record of a batch. Compaction may have left gaps between the offsets."""
         data = self.data
         shift = self.entry.base_offset - int.from_bytes(data[:8], "big", signed=True)
-        for record in iter_batch(data, checked=True):
+        for record in iter_batch(data, checked=True, lenient=True):
             yield record.offset + shift, record
 
 

@@ -184,7 +184,7 @@ class DeadLetterWriter:
         if not lengths:
             return None
         batch = payload[: lengths[0]]
-        positions = (at for at, record in enumerate(iter_batch(batch)) if record.offset == message.offset)
+        positions = (at for at, record in enumerate(iter_batch(batch, lenient=True)) if record.offset == message.offset)
         position = next(positions, None)
         return None if position is None else letters.StoredRecord(batch, position)
 

@@ -189,7 +189,7 @@ def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:
             record.value,
             tuple(record.headers) if record.headers else (),
         )
-        for record in read_batch(batch, checked=True)
+        for record in read_batch(batch, checked=True, lenient=True)
     ]
     if messages and messages[0].offset < wanted:
         messages = [message for message in messages if message.offset >= wanted]

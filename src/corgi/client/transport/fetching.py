@@ -169,7 +169,7 @@ def _messages(
     for length in lengths:
         batch = memoryview(payload)[at : at + length]
         at += length
-        for one in iter_batch(batch):
+        for one in iter_batch(batch, lenient=True):
             if one.offset >= offset and (only is None or one.offset in only):
                 headers = tuple(one.headers) if one.headers else ()
                 message = Message(target.name, target.partition, one.offset, one.timestamp, one.key, one.value, headers)

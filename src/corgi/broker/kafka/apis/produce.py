@@ -39,7 +39,7 @@ from corgi.base.records import read_batch
 from corgi.base.tuples import new
 from corgi.broker.access.appends import admitted
 from corgi.broker.kafka import joins
-from corgi.broker.kafka.api import Api, Call, error_of
+from corgi.broker.kafka.api import Api, Call, Renewal, error_of
 from corgi.broker.kafka.completed_headers import completed
 from corgi.broker.kafka.context import KafkaContext
 from corgi.broker.kafka.errors import Code, code_of
@@ -294,7 +294,8 @@ def handle(call: Call[Request]) -> None:
     """Submit the valid batches, and respond once each is chosen or refused."""
     request, context, version = call.request, call.session.context, call.version
     may_join = version >= _JOINS and request.transactional_id
-    is_plain = not (may_join or call.session.continuations.watched)
+    is_unknown = call.session.renewal is Renewal.UNKNOWN  # not librdkafka, Java or franz-go
+    is_plain = not (may_join or is_unknown or call.session.continuations.watched)
     if is_plain and len(request.topics) == 1 and len(request.topics[0][1]) == 1 and _handle_single(call):
         return
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
@@ -321,9 +322,10 @@ def handle(call: Call[Request]) -> None:
             if not error and topic is not None and batch is not None:
                 if topic.settings.queues:
                     batch = as_new_jobs(batch, topic)
-                if with_digest or batch[_MAX_TIMESTAMP_AT] & _SIGN:
-                    batch = completed(batch, topic.settings.max_batch_bytes, with_digest=with_digest)
-                batches.append(_Batch(topic.topic, partition, batch, result, topic.settings.uses_append_time))
+                if is_unknown or may_be_kafkajs or batch[_MAX_TIMESTAMP_AT] & _SIGN:
+                    batch = _completed(batch, topic, result, with_digest=with_digest)
+                if not result.error:
+                    batches.append(_Batch(topic.topic, partition, batch, result, topic.settings.uses_append_time))
         topics.append((name, results))
     pending = _Pending(call, topics)
     if may_join:
@@ -331,6 +333,15 @@ def handle(call: Call[Request]) -> None:
         session.joining = context.node.driver.start(pending.join_and_submit(batches, session.joining))
     else:
         pending.submit(batches)
+
+
+def _completed(batch: memoryview, topic: Topic, result: _Result, *, with_digest: bool) -> memoryview:
+    """Return the batch with a complete header. Set the error of ``result`` if a record is malformed."""
+    try:
+        return completed(batch, topic.settings.max_batch_bytes, with_digest=with_digest)
+    except CorgiError as failure:
+        result.error, result.message = Code.INVALID_RECORD, failure.message
+        return batch
 
 
 def _is_disk_full(context: KafkaContext, group: GroupId) -> bool:

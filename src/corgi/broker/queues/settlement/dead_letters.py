@@ -496,7 +496,7 @@ def _decode(batch: memoryview, base_offset: Offset, wanted: Sequence[Offset]) ->
     try:
         return {
             offset: (position, (record.key, record.value, record.headers, record.timestamp))
-            for position, record in enumerate(iter_batch(batch, checked=True))
+            for position, record in enumerate(iter_batch(batch, checked=True, lenient=True))
             if (offset := base_offset + (record.offset - header.base_offset if sparse else position)) in offsets
         }
     except CorgiError:

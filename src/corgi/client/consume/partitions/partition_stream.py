@@ -91,7 +91,7 @@ class PartitionStream:
             return self._take_some(open_max)
         while self.subscription is not None and (delivery := self.subscription.take()) is not None:
             self._next = delivery.next_offset
-            messages = self._messages(read_batch(delivery.batch, checked=True), delivery.next_offset)
+            messages = self._messages(read_batch(delivery.batch, checked=True, lenient=True), delivery.next_offset)
             if messages:
                 return messages
         self._pass_hidden()
@@ -119,9 +119,8 @@ class PartitionStream:
                 if delivery is None:
                     self._pass_hidden()
                     break
-                self._rest.extend(
-                    [one for one in read_batch(delivery.batch, checked=True) if one.offset >= delivery.wanted]
-                )
+                stored = read_batch(delivery.batch, checked=True, lenient=True)
+                self._rest.extend([one for one in stored if one.offset >= delivery.wanted])
                 self._next = delivery.next_offset
             records = [self._rest.popleft() for _ in range(min(capacity, len(self._rest)))]
             position = self.position
