@@ -17,7 +17,7 @@ from corgi.client.app.app import App
 from corgi.client.app.function import Function as AppFunction
 from corgi.client.app.link import Link
 from corgi.client.corgi import Corgi
-from corgi.client.worker import logs
+from corgi.client.worker import logs, outbox
 from corgi.client.worker.messages import Plan
 
 Function = Callable[[Any], Any]
@@ -59,7 +59,8 @@ def function_of(found: Any, plan: Plan) -> Function:
 async def _run_app(app: App, plan: Plan, mq: Corgi) -> None:
     if app._connection is None:  # other such apps, whose functions its jobs may submit, mean the same cluster
         Link.default = Link.lending(mq)
-    await app.run(mq, only=plan.only, concurrency=plan.concurrency)
+    async with outbox.running(app.outbox, is_default_cluster=not (plan.cluster or plan.connection or app._connection)):
+        await app.run(mq, only=plan.only, concurrency=plan.concurrency)
 
 
 def is_async(function: Function) -> bool:

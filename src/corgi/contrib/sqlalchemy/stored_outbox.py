@@ -139,6 +139,11 @@ class StoredOutbox:
         with self._begin() as statements:
             return statements.status()
 
+    def _start_in_worker(self, *, is_default_cluster: bool) -> None:
+        """A relay without a cluster of its own must not send to another one than the worker's."""
+        self._relays &= is_default_cluster or self._servers is not None
+        self.start()
+
     def _send(self, transaction: sa.Connection | Session | scoped_session[Any], value: OutboxValue) -> None:
         self._add(transaction, value_columns_for(self._table.producer, value))
 
@@ -187,6 +192,7 @@ class AsyncStoredOutbox:
             raise CorgiError("invalid-argument", text, hint="with a synchronous engine, use StoredOutbox")
         self._engine = engine
         self._table = StoredTable(engine.sync_engine, table, producer)
+        self._servers = servers
         self._cluster = Connection(servers, dict(connect or {})) if relay else None
         self._relay: Relay | None = None
 
@@ -236,6 +242,11 @@ class AsyncStoredOutbox:
     async def status(self) -> OutboxStatus:
         """Like `StoredOutbox.status`."""
         return await self._transact(Statements.status)
+
+    async def _start_in_worker(self, *, is_default_cluster: bool) -> None:
+        if not is_default_cluster and self._servers is None:
+            self._cluster = None
+        await self.start()
 
     async def _send(
         self, transaction: AsyncConnection | AsyncSession | async_scoped_session[Any], value: OutboxValue
