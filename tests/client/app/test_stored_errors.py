@@ -1,9 +1,15 @@
 """The exception that a replay raises in place of a step's."""
 
+import enum
+import http
 import json
 import subprocess
 import sys
 import urllib.error
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import httpx
 import pydantic
@@ -22,6 +28,16 @@ class Slotted(Exception):
 
     def __init__(self):
         self.code = 51
+
+
+class Reason(enum.Enum):
+    FUNDS = "funds"
+    LIMIT = (1, 2)
+
+
+class Rights(enum.Flag):
+    READ = 1
+    WRITE = 2
 
 
 def refuse(subject):
@@ -57,6 +73,27 @@ def test_error_keeps_its_class_text_and_attributes(error):
     assert (type(copy), str(copy), copy.args, vars(copy)) == (type(error), str(error), error.args, vars(error))
     for name in ("code", "errno", "filename"):
         assert getattr(copy, name, None) == getattr(error, name, None)
+
+
+@pytest.mark.parametrize("member", [*Reason, Rights.READ | Rights.WRITE, http.HTTPStatus.PAYMENT_REQUIRED], ids=str)
+def test_member_of_an_enum_keeps_its_identity(member):
+    error = Refused(member)
+    error.reason = member
+    copy = replayed(error)
+    assert (type(copy), copy.reason is member, copy.args[0] is member) == (Refused, True, True)
+
+
+def test_amounts_ids_and_times_are_restored():
+    noon = datetime(2027, 3, 27, 12, tzinfo=ZoneInfo("Europe/Berlin"))
+    error = Refused(Decimal("1.50"), UUID(int=7), noon, noon.timetz(), date(2027, 1, 1), timedelta(days=3))
+    copy = replayed(error)
+    assert (type(copy), repr(copy)) == (Refused, repr(error))
+
+
+def test_member_that_no_longer_exists_cannot_be_read():
+    copy = decode_error(encode_error(Refused(Reason.FUNDS)).replace(b"funds", b"other"), refuse)
+    with pytest.raises(Refused, match="the attribute '0'"):
+        bool(copy.args[0])
 
 
 def test_class_that_each_call_creates_is_caught_as_any_of_them():

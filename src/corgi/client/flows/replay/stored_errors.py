@@ -1,7 +1,8 @@
 """The exception of a failed step as JSON, and the one that a replay raises in its place.
 
-That has the same class, text and JSON attributes. No constructor runs, and no module is imported. An attribute that is
-another object is replaced by a ``_Lost``. If the text depends on one, the exception is of a subclass.
+That has the same class and text, and the attributes that are JSON, members of enums or of the classes in ``_SCALARS``.
+No constructor of the application runs, and no module is imported. An attribute that is another object is replaced by
+a ``_Lost``. If the text depends on one, the exception is of a subclass.
 """
 
 from __future__ import annotations
@@ -9,13 +10,19 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from types import MemberDescriptorType
 from typing import Any, NoReturn, cast
+from uuid import UUID
 
 import msgspec
 
 from corgi.base.errors import BY_CODE, CorgiError
+from corgi.client.codecs import codec_for
 from corgi.client.consume.retry_policy import error_text
+from corgi.client.values.supplements import supplement_of, supplemented
 
 VALUE_BYTES_MAX = 16_384  # of a text or an attribute
 PART_BYTES_MAX = 200  # of an attribute of an attribute
@@ -23,10 +30,20 @@ ERROR_BYTES_MAX = 262_144
 DEPTH_MAX = 4  # of exceptions within exceptions
 Refuse = Callable[[str], NoReturn]
 _DECODER = msgspec.json.Decoder()
+_SCALARS = (Decimal, UUID, date, datetime, time, timedelta)
 _USES = (
     "bool", "str", "format", "bytes", "int", "float", "index", "len", "iter", "contains", "getitem", "call", "hash",
     "eq", "ne", "lt", "le", "gt", "ge", "add", "radd", "sub", "rsub", "mul", "rmul",
 )  # fmt: skip
+
+
+class _Scalar(msgspec.Struct, array_like=True):
+    """A member of an enum, or a value of one of ``_SCALARS``: its class, and its encoding."""
+
+    module: str
+    name: str
+    data: str
+    supplement: str = ""
 
 
 class _Stored(msgspec.Struct, omit_defaults=True):
@@ -36,6 +53,7 @@ class _Stored(msgspec.Struct, omit_defaults=True):
         classes: The module and the name of its class, and of each base.
         arguments: Its ``args``, with None for those that are not JSON. ``lost`` and ``errors`` have their positions.
         lost: The attributes that are not JSON, each with those of its own that are.
+        scalars: Those of ``lost`` that a replay can restore.
         errors: The attributes that are exceptions, and its ``__cause__``.
     """
 
@@ -46,6 +64,7 @@ class _Stored(msgspec.Struct, omit_defaults=True):
     lost: dict[str, dict[str, Any]] = {}
     errors: dict[str, _Stored] = {}
     members: list[_Stored] = []
+    scalars: dict[str, _Scalar] = {}
 
 
 _STORED = msgspec.json.Decoder(_Stored)
@@ -111,6 +130,8 @@ def _stored(error: BaseException, depth: int) -> _Stored:
             stored.errors[name] = _stored(value, depth - 1)
         else:
             stored.lost[name] = _parts_of(value) if depth else {}
+            if depth and (scalar := _scalar_of(value)) is not None:
+                stored.scalars[name] = scalar
     stored.arguments = [stored.attributes.pop(str(position), None) for position in range(len(arguments))]
     if error.__cause__ is not None and depth:
         stored.errors["__cause__"] = _stored(error.__cause__, depth - 1)
@@ -133,6 +154,29 @@ def _parts_of(value: object) -> dict[str, Any]:
     return {name: part for name, part in parts.items() if name[:1] != "_" and _is_json(part, PART_BYTES_MAX)}
 
 
+def _scalar_of(value: Any) -> _Scalar | None:
+    class_ = type(value)
+    if issubclass(class_, Enum):  # a deploy may rename a member, and a combination of flags has no name
+        plain = {"value": value.value} if _is_json(value.value, VALUE_BYTES_MAX) else {"name": value.name}
+        return _Scalar(class_.__module__, class_.__qualname__, msgspec.json.encode(plain).decode())
+    if class_ in _SCALARS:
+        with suppress(CorgiError):
+            data = codec_for(class_, "json").encode(value)
+            return _Scalar(class_.__module__, class_.__qualname__, data.decode(), supplement_of(data).decode())
+    return None
+
+
+def _value_of(scalar: _Scalar) -> object:
+    """Raises LookupError, ValueError or CorgiError if a deploy has removed the class or the member."""
+    class_ = _named(scalar.module, scalar.name)
+    if isinstance(class_, type) and issubclass(class_, Enum):
+        plain = _DECODER.decode(scalar.data)
+        return class_(plain["value"]) if "value" in plain else class_[plain["name"]]
+    if class_ not in _SCALARS:
+        raise LookupError(scalar.name)
+    return codec_for(class_, "json").decode(supplemented(scalar.data.encode(), scalar.supplement.encode()))
+
+
 def _is_json(value: object, bytes_max: int) -> bool:
     """Return whether JSON has this value with exactly its types, and it is small."""
     if type(value) not in (type(None), bool, int, float, str, list, dict):
@@ -151,6 +195,9 @@ def _restored(stored: _Stored, refuse: Refuse) -> BaseException:
         return lambda *_: refuse(f"the attribute {name!r} of its {class_.__name__}, which is not JSON")
 
     values = stored.attributes | {name: _Lost(parts, refusal(name)) for name, parts in stored.lost.items()}
+    for name, scalar in stored.scalars.items():
+        with suppress(LookupError, ValueError, CorgiError):
+            values[name] = _value_of(scalar)
     for name, inner in stored.errors.items():
         try:
             values[name] = _restored(inner, refuse)
@@ -208,9 +255,7 @@ def _class_of(classes: list[tuple[str, str]], refuse: Refuse) -> type[BaseExcept
 
 def _find(module: str, name: str) -> type[BaseException] | None:
     """A class that a function creates has no attribute in its module. Each call makes another, and all count."""
-    named: object = sys.modules.get(module)
-    for part in name.split("."):
-        named = getattr(named, part, None)
+    named = _named(module, name)
     if isinstance(named, type) and issubclass(named, BaseException):
         return named
     classes: list[type[BaseException]] = [BaseException] if module in sys.modules else []
@@ -218,6 +263,13 @@ def _find(module: str, name: str) -> type[BaseException] | None:
         classes += [one for one in type.__subclasses__(class_) if "_is_restored" not in vars(one)]
     found = tuple(dict.fromkeys([one for one in classes if (one.__module__, one.__qualname__) == (module, name)]))
     return _subclass((module, name), found, {}) if len(found) > 1 else next(iter(found), None)
+
+
+def _named(module: str, name: str) -> Any:
+    named: object = sys.modules.get(module)
+    for part in name.split("."):
+        named = getattr(named, part, None)
+    return named
 
 
 def _subclass(like: tuple[str, str], bases: tuple[type, ...], members: dict[str, Any]) -> type[BaseException]:
