@@ -367,3 +367,27 @@ def test_django_commits_once(servers, url):
     program = [sys.executable, Path(__file__).with_name("django_transaction_scenario.py")]
     done = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE), case("postgresql+psycopg"), case("postgresql+asyncpg")])
+async def test_session_reports_only_real_commits(shop):
+    seen = []
+
+    def watch(session, name):
+        sa.event.listen(session, "before_commit", lambda _: book(session, f"{name} audited"))
+        sa.event.listen(session, "after_commit", lambda _: seen.append(shop.seats))
+        return book(session, name)
+
+    async def watch_async(session, name):
+        return await session.run_sync(watch, name)
+
+    work = watch_async if shop.is_async else watch
+
+    @shop.app.job()
+    async def reserve(job: corgi.Context) -> str:
+        with suppress(corgi.CorgiError):  # its value is refused, so nothing is committed
+            await job.transaction("unfit", shop.sessions, work, "a", returns=int)
+        return await job.transaction("seat", shop.sessions, work, "b", returns=str)
+
+    await shop.outcome(await reserve.submit())
+    assert seen == [shop.seats] == [["b", "b audited"]]

@@ -23,6 +23,16 @@ def check() -> None:
     session = Session()
     require("SQLAlchemy", session, "_autoflush", "_flushing", "_new", "_deleted", tested=TESTED)
     require("SQLAlchemy", session.identity_map, "_modified", tested=TESTED)
+    require("SQLAlchemy", session.begin(), "_connections", tested=TESTED)
+
+
+def commit_with_connection(session: Session) -> None:
+    """Commit a session that has joined its connection's transaction, and that transaction before ``after_commit``."""
+    session.connection()
+    joined: Any = session.get_transaction()
+    for bind, (connection, transaction, _, closes) in joined._connections.items():
+        joined._connections[bind] = connection, transaction, True, closes
+    session.commit()
 
 
 def autoflush(session: Session | scoped_session[Any], unfinished: Selection, held_back: Closure) -> None:

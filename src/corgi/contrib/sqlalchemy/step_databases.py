@@ -8,13 +8,14 @@ from contextlib import contextmanager
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 from corgi._internal import CheckpointTable, Guard, StepDatabase, StepError
+from corgi.contrib.private import sqlalchemy as private
 from corgi.contrib.sqlalchemy.connections import commits_each_statement, relay_transaction
 
 TableOn = Callable[[sa.Connection], CheckpointTable]
-_JOINED = "rollback_only"  # the session's commit only flushes
+_JOINED = "rollback_only"  # a commit by the work only flushes
 
 
 def step_database(source: object, engine: sa.Engine, name: str, table_on: TableOn) -> StepDatabase | None:
@@ -56,6 +57,13 @@ class _Database:
     def _finish(self, connection: sa.Connection, guard: Guard, returned: object) -> Any:
         return guard.finish(self._table_on(connection), returned)
 
+    def _commit(self, session: Session, connection: sa.Connection, guard: Guard, returned: object) -> Any:
+        """The session commits last, so that its ``after_commit`` handlers run only for writes that others can see."""
+        session.flush()
+        finished = self._finish(connection, guard, returned)
+        private.commit_with_connection(session)
+        return finished
+
 
 class _Plain(_Database):
     is_async = False
@@ -68,14 +76,14 @@ class _Plain(_Database):
         with self._engine.connect() as connection, connection.begin():
             if not self._begin(connection, guard):
                 return None
-            with _refusing_commits(connection):
-                if self._sessions is None:
+            if self._sessions is None:
+                with _refusing_commits(connection):
                     returned = work(connection)
-                else:
-                    with self._sessions(bind=connection, join_transaction_mode=_JOINED) as session:
-                        returned = work(session)
-                        session.commit()
-            return self._finish(connection, guard, returned)
+                return self._finish(connection, guard, returned)
+            with self._sessions(bind=connection, join_transaction_mode=_JOINED) as session:
+                with _refusing_commits(connection):
+                    returned = work(session)
+                return self._commit(session, connection, guard, returned)
 
 
 class _Asynchronous(_Database):
@@ -89,14 +97,14 @@ class _Asynchronous(_Database):
         async with self._engine.connect() as connection, connection.begin():
             if not await connection.run_sync(self._begin, guard):
                 return None
-            with _refusing_commits(connection.sync_connection):
-                if self._sessions is None:
+            if self._sessions is None:
+                with _refusing_commits(connection.sync_connection):
                     returned = await work(connection)
-                else:
-                    async with self._sessions(bind=connection, join_transaction_mode=_JOINED) as session:
-                        returned = await work(session)
-                        await session.commit()
-            return await connection.run_sync(self._finish, guard, returned)
+                return await connection.run_sync(self._finish, guard, returned)
+            async with self._sessions(bind=connection, join_transaction_mode=_JOINED) as session:
+                with _refusing_commits(connection.sync_connection):
+                    returned = await work(session)
+                return await session.run_sync(self._commit, connection.sync_connection, guard, returned)
 
 
 @contextmanager
