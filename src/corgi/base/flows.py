@@ -74,6 +74,7 @@ class EntryKind(IntEnum):
     ACTION = 21  # name; number: its saga; generation: twice the earlier actions of that name, plus 1 for a further try
     BEGINNING = 22  # value, text: the argument and its type; number: the entries of the earlier life. Always the first.
     PATCH = 23  # name; number: 1 if the flow takes the new path
+    GENERATED = 24  # name: derived from a field; value: what its default factory gave; text: its class, unless JSON's
 
 
 class SagaState(IntEnum):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from numbers import Integral, Real
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, is_typeddict
@@ -10,6 +11,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.codecs import Codec, codec_for
+from corgi.client.values.factories import has_factories
 from corgi.client.values.supplements import Facts, facts_in, supplement_of, with_facts
 
 _ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
@@ -21,6 +23,7 @@ class ValueType:
     """A declared type, whose errors name their subject."""
 
     def __init__(self, annotation: Any, subject: str) -> None:
+        self._annotation = annotation
         self._subject = subject
         try:
             self._codec: Codec[Any] = codec_for(annotation, "json")
@@ -31,6 +34,11 @@ class ValueType:
         self.is_tuple = any(tuple in (one, get_origin(one)) for one in members)
         self._classes = tuple([one if _is_class(one) else object for one in members])
         self._accepted = (*self._classes, *[_NUMBERS[one] for one in self._classes if one in _NUMBERS])
+
+    @cached_property
+    def has_factories(self) -> bool:
+        """Whether decoding may run a default factory."""
+        return has_factories(self._annotation)
 
     def encode(self, value: object) -> bytes:
         """Raise "codec" unless the other side would get an equal value. The encoding may have a supplement."""

@@ -233,7 +233,7 @@ class Function(Callee[*A, R]):
         def create(mq: Corgi) -> Awaitable[None]:
             return resolve(missing_topic(mq, self._declaration))
 
-        return Call(self.topic, jobs, priority, self._signature.result.decode, create)
+        return Call(self.topic, jobs, priority, self._signature.result, create)
 
     async def _run_here(self, job: Message[bytes]) -> R:
         call, arguments = self._execution.call, self._signature.decode(job, Context())

@@ -16,6 +16,7 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.threads import HandlerThreads, future_safe
 from corgi.client.consume.retry_policy import Rejected
+from corgi.client.flows.replay import generated
 from corgi.client.flows.replay.admission import admit, needs_admission
 from corgi.client.flows.replay.following import running_job
 from corgi.client.flows.replay.step_work import Hooks
@@ -76,7 +77,12 @@ class FunctionHandler:
         argument: Message[bytes] = job
         if self._continuing is not None:
             self._newer.check(job, argument := await steps.latest_argument() or job)
-        start = partial(self._start, attempt, threads, self._arguments(argument, context), context)
+        arguments, declared = self._arguments(argument, context), self._signature.argument
+        fields = declared and declared.has_factories and generated.fields_in(declared, arguments[0], argument.value)
+        if fields and self._signature.context_name:
+            await steps.flow().load()
+            generated.keep(steps.flow(), fields, "argument")
+        start = partial(self._start, attempt, threads, arguments, context)
         if not (self._hooks.on_loop or self._hooks.in_place):
             return await start()
         return await self._hooks.around(context, start, in_place=not self.in_thread)

@@ -74,7 +74,7 @@ class Journal:
             self.arrivals += 1
         elif kind in _RETRY_LIST:
             self.last_failures[name] = entry
-        elif self.last_failures and kind != EntryKind.CANCELLED:
+        elif self.last_failures and kind not in (EntryKind.CANCELLED, EntryKind.GENERATED):
             self.last_failures = {}
         if kind in _NAMING and name not in self._generations:
             self.steps += 1

@@ -15,7 +15,8 @@ from corgi.base.job_results import State
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.children import Call, Child, Children, report_of
 from corgi.client.flows.replay.errors import StepError
-from corgi.client.flows.replay.flow import Flow, Operation, stored_value
+from corgi.client.flows.replay.flow import Flow, Operation
+from corgi.client.flows.replay.generated import replayed_value
 from corgi.client.flows.replay.turns import Wait
 from corgi.client.results.ids import parse_id
 from corgi.client.results.job import JobFailed
@@ -75,7 +76,7 @@ class _Calling:
         )
         if self._own(EntryKind.CALL) is None or self._unfinished():
             await self._await_children()
-        ended = [_result_of(name, self._call, id_, cast("Entry", outcome)) for id_, outcome in journal.children(name)]
+        ended = [_result_of(flow, name, self._call, id_, cast("Entry", one)) for id_, one in journal.children(name)]
         results = [ended[at] for at in self._call.positions_in(cast("Entry", journal.get(EntryKind.CALL, name)))]
         outcomes = [journal.outcome(token) for _, _, token in self._everyone()]
         ending = self._own(EntryKind.CALL), self._own(EntryKind.SUBMITTED), *outcomes
@@ -227,10 +228,10 @@ def _missing_arrivals(journal: Journal, expected: int) -> int:
     return max(expected - journal.arrivals, 0)
 
 
-def _result_of(name: str, call: Call, id_: str | None, outcome: Entry) -> Any:
+def _result_of(flow: Flow, name: str, call: Call, id_: str | None, outcome: Entry) -> Any:
     if outcome.state == flows.TOO_LARGE:
         text = f"the results of {name!r} exceed the {flows.FLOW_BYTES_MAX} bytes that one job can store"
         raise StepError("too-many-steps", text)
     if outcome.state != "succeeded":
         return JobFailed(id_ or call.topic, cast("State", outcome.state), outcome.text)
-    return None if outcome.value is None else stored_value(call.decode, outcome, name)
+    return None if outcome.value is None else replayed_value(flow, call.result, outcome, name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from corgi.base import flows, job_results
 from corgi.base.batch import HEADER_BYTES
@@ -32,6 +32,7 @@ from corgi.client.results.submitting import route_with_results
 from corgi.client.results.watch import JobWatch, Report, outlast_outage
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import ask_for
+from corgi.client.value_types import ValueType
 from corgi.wire.flow_messages import CHILDREN_PER_REQUEST, SubmitChildren, SubmitChildrenReply
 from corgi.wire.messages import Metadata, MetadataReply
 
@@ -50,7 +51,7 @@ class Call(NamedTuple):
     topic: str
     jobs: Sequence[Message[bytes]]
     priority: int | None
-    decode: Callable[[bytes], Any]
+    result: ValueType
     create: Callable[[Corgi], Awaitable[object]]
     is_list: bool = False
 

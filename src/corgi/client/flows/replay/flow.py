@@ -384,19 +384,20 @@ class Flow:
 
     def _pass(self, setbacks: list[Setback]) -> None:
         if passed := [one for one in setbacks if one.fact is not None]:
-            self._store_later([cast("Entry", one.fact) for one in passed], [one.seal for one in passed if one.seal])
+            self.store_later([cast("Entry", one.fact) for one in passed], [one.seal for one in passed if one.seal])
 
     def _note_cancellations(self) -> None:
         self._noting = None
         facts = [cast("Entry", one.fact) for one in self._setbacks.cancellations()]
         new = [fact for fact in facts if not self._is_noted(fact)]
         if new and not self.is_over():
-            self._store_later([replace(fact, number=Cancellation.SEEN) for fact in new], [])
+            self.store_later([replace(fact, number=Cancellation.SEEN) for fact in new], [])
 
     def _is_noted(self, cancellation: Entry) -> bool:
         return self.journal.cancellation(cancellation.name, cancellation.generation) is not None
 
-    def _store_later(self, facts: list[Entry], seals: list[Seal]) -> None:
+    def store_later(self, facts: list[Entry], seals: list[Seal]) -> None:
+        """Store entries beside the function, and before its next effect."""
         self._passing = self.spawn(self._store(self._passing, facts, seals))
 
     async def _store(self, earlier: asyncio.Task[None] | None, facts: list[Entry], seals: list[Seal]) -> None:

@@ -13,7 +13,8 @@ from corgi.base.flows import Entry, EntryKind
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.retry_policy import BACKOFF, BACKOFF_MAX, RetryPolicy, error_text
 from corgi.client.flows.replay.errors import StepError, as_final
-from corgi.client.flows.replay.flow import Flow, Operation, stored_value
+from corgi.client.flows.replay.flow import Flow, Operation
+from corgi.client.flows.replay.generated import replayed_value
 from corgi.client.flows.replay.stored_errors import decode_error, encode_error
 from corgi.client.flows.replay.transactions import UncommittedError
 from corgi.client.flows.replay.turns import Wait
@@ -67,7 +68,7 @@ async def step(
             flow.check_limit(name, 1)
             await (tries := Tries(flow, operation, type_, work, options)).run(None, None)
         if (stored := journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
-            return stored_value(type_.decode, stored, name)
+            return replayed_value(flow, type_, stored, name)
         if tries is None:
             await flow.reach(operation, operation.first)
         return await (tries or Tries(flow, operation, type_, work, options)).outcome()
@@ -106,7 +107,7 @@ class Tries:
                 if stored is None and journal.get(EntryKind.FAILED, name, operation.generation + 1) is None:
                     await flow.wait(operation, Wait(None, failed.time_ms + failed.number))
             elif stored is not None and (failed is None or journal.position(stored) < journal.position(failed)):
-                value = stored_value(self._type.decode, stored, name)
+                value = replayed_value(flow, self._type, stored, name)
                 await flow.receive(operation, journal.position(stored))
                 return value
             elif failed is not None:

@@ -9,6 +9,7 @@ from typing import Any, cast
 from corgi.base import flows
 from corgi.base.errors import CorgiError
 from corgi.base.flows import BY_TIME, Entry, EntryKind
+from corgi.client.flows.replay import generated
 from corgi.client.flows.replay.errors import StepError, WaitTimeoutError
 from corgi.client.flows.replay.flow import Flow, Operation, decoded, unfit
 from corgi.client.flows.replay.turns import Wait
@@ -136,6 +137,7 @@ class _Waiting:
                 await flow.update(Entry(EntryKind.SET_ASIDE, box, flows.digest_of(sent), 0, text, number))
             else:
                 await flow.receive(operation, position)
+                generated.keep(flow, generated.fields_in(type_, value, sent.value), sent.kind, box, number)
                 flow.received.add((box, number))
                 return number, value
 
