@@ -110,7 +110,8 @@ class _TypedCodec(Codec[V]):
                 decoder = module.Decoder(type_, dec_hook=_read_custom)
             _check_supported(info)
         except (TypeError, NameError) as error:
-            raise CorgiError("codec", f"msgspec cannot handle {name}: {error}") from error
+            remedy = "; for Pydantic models, use pydantic.RootModel[A | B]" * ("one custom type" in str(error))
+            raise CorgiError("codec", f"msgspec cannot handle {name}: {error}{remedy}") from error
         # A model's usual form comes first, since readers in other languages may use its computed fields.
         hooks = [partial(_write_custom, round_trip=round_trip, omits=omits) for omits in _BOTH for round_trip in _BOTH]
         self._encoders: list[Encode] = [module.Encoder(enc_hook=hook).encode for hook in hooks]
