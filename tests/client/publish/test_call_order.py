@@ -62,6 +62,21 @@ async def test_concurrent_calls_keep_the_order_of_their_key(virtual_cluster, mq,
     assert sorted(await values(mq), key=lambda n: n % keys) == sorted(range(MANY), key=lambda n: n % keys)
 
 
+async def test_first_jobs_of_a_function_keep_their_order(virtual_cluster, mq):
+    app = corgi.App("a", connection=corgi.connect(virtual_cluster.servers))
+
+    @app.job()
+    async def echo(n: int) -> int:
+        return n
+
+    calls = []
+    for n in range(30):
+        calls.append(asyncio.create_task(echo.submit(n, key="k", **({} if n % 3 else {"unique": str(n)}))))
+        await asyncio.sleep(0.001)
+    await asyncio.gather(*calls)
+    assert [int(message.value) async for message in mq.replay(echo.topic)] == list(range(30))
+
+
 @pytest.mark.parametrize("keys", [1, 60])
 async def test_unique_jobs_with_keys_share_requests(virtual_cluster, mq, monkeypatch, keys):
     await create(mq)
@@ -97,6 +112,67 @@ async def test_cancelled_call_stays_before_the_next(virtual_cluster, mq, monkeyp
     await mq.submit("t", "3", key="k")
     await asyncio.sleep(2)
     assert await values(mq) == [0, 1, 2, 3]
+
+
+async def test_queued_messages_follow_a_waiting_one(virtual_cluster, mq):
+    await create(mq)
+    calls = [asyncio.create_task(mq.publish("t", str(n), key="k", dedup_id=name)) for n, name in enumerate(["0", None])]
+    await asyncio.sleep(0)
+    mq.publish_nowait("t", "2", key="k")
+    await asyncio.gather(mq.publish_many("t", [(b"k", b"3"), (b"k", b"4")]), *calls)
+    assert await values(mq) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("end", ["flush", "close"])
+async def test_held_message_is_stored_by_a_flush(virtual_cluster, mq, end):
+    await create(mq)
+    async with corgi.connect(virtual_cluster.servers) as other:
+        first = asyncio.create_task(other.publish("t", "0", key="k", dedup_id="0"))
+        await asyncio.sleep(0)
+        receipt = other.publish_nowait("t", "1", key="k")
+        await getattr(other, end)()
+    assert [(await first).offset, (await receipt).offset] == [0, 1]
+
+
+async def test_held_message_keeps_its_share_of_a_full_buffer(virtual_cluster, mq):
+    await create(mq)
+    async with corgi.connect(virtual_cluster.servers, buffer_bytes=64 * 1024, batch_bytes=16 * 1024) as other:
+        await other.topics.describe("t")
+        first = asyncio.create_task(other.publish("t", "0", key="k", dedup_id="0"))
+        await asyncio.sleep(0)
+        await other.publish_many("t", [("k", str(n).ljust(n * 100)) for n in range(1, MANY)])
+        await first
+    assert await values(mq) == list(range(MANY))
+
+
+async def test_available_topic_holds_no_message_back(virtual_cluster, mq):
+    await mq.topics.create("t", availability="available")
+    await mq.publish("t", "0", key="k")
+    await asyncio.sleep(2)
+    for node in list(virtual_cluster.nodes.members)[1:]:
+        virtual_cluster.nodes.kill(node)
+    await asyncio.sleep(8)
+    first = asyncio.create_task(mq.publish("t", "1", key="k", dedup_id="1"))
+    await asyncio.sleep(0)
+    assert (await mq.publish("t", "2", key="k")).spooled_on
+    assert first.cancel()
+
+
+async def test_backlog_of_a_key_shares_requests_after_a_stall(virtual_cluster, mq, monkeypatch):
+    await create(mq)
+    sent, ask = [], mq._shell.core.ask
+    monkeypatch.setattr(mq._shell.core, "ask", lambda one, *a, **k: (sent.append(type(one)), ask(one, *a, **k)))
+    for node in virtual_cluster.nodes.members:
+        virtual_cluster.nodes.pause(node)
+    calls = []
+    for n in range(MANY):
+        calls.append(asyncio.create_task(mq.publish("t", str(n), key="k", dedup_id=str(n))))
+        await asyncio.sleep(0.02)
+    for node in virtual_cluster.nodes.members:
+        virtual_cluster.nodes.resume(node)
+    await asyncio.gather(*calls)
+    assert sent.count(PublishOnce) + sent.count(PublishEach) < 10
+    assert await values(mq) == list(range(MANY))
 
 
 @pytest.mark.parametrize("options", [{}, {"unique": "1"}, {"name": "1"}])

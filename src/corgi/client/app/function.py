@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial, update_wrapper
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
@@ -110,7 +110,7 @@ class Function(Callee[*A, R]):
                 options["timeout"] = timeout
             return mq._submitter.submit(self.topic, value, decode, options)
 
-        return await self._send(submit, options.get("timeout"))
+        return await self._send(submit, options.get("timeout"), options=options)
 
     async def submit_in(self, transaction: Any, /, *argument: *A, **options: Unpack[OutboxJobOptions]) -> str:
         """Insert a job into the app's outbox, and return its ID for `job`. This needs no cluster.
@@ -245,21 +245,27 @@ class Function(Callee[*A, R]):
         send: Callable[[Corgi, Duration | None], Awaitable[T]],
         timeout: Duration | None,
         callback: FunctionQueue | None = None,
+        options: SubmitOptions | None = None,
     ) -> T:
-        """Call ``send`` with the client and what is left of the timeout. Create the topics if they are missing."""
+        """Call ``send`` with the client and what is left of the timeout. Create the topics if they are missing.
+
+        A job with ``options`` keeps its place among those of its key meanwhile.
+        """
         deadline = _Deadline(timeout)
         with self._app._sending(self.topic) as observer:
             if observer is not None:
                 send = partial(observer, send)
             mq = await deadline.before(self._app._link().client())
-            try:
+            lane = None if options is None else mq._submitter.lane_to_enter(self.topic, options)
+            with mq._order.enter(lane) if lane else nullcontext():
+                try:
+                    return await send(mq, deadline.left())
+                except CorgiError as error:
+                    if error.code != "unknown-topic" or error.in_doubt:
+                        raise
+                for declared in filter(None, (self._declaration, callback)):
+                    await deadline.before(resolve(missing_topic(mq, declared)))
                 return await send(mq, deadline.left())
-            except CorgiError as error:
-                if error.code != "unknown-topic" or error.in_doubt:
-                    raise
-            for declared in filter(None, (self._declaration, callback)):
-                await deadline.before(resolve(missing_topic(mq, declared)))
-            return await send(mq, deadline.left())
 
 
 class AsyncFunction(Function[*A, R]):

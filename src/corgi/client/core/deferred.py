@@ -1,4 +1,4 @@
-"""Records held back until their topic's metadata is known."""
+"""Records held back until their topic's metadata is known, or until earlier writes of their key have ended."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from corgi.client.core.batch import Outcome
 
 
 class Deferred(Outcome):
-    """A record for a topic that is not yet known. It takes the outcome of the batch that it later joins."""
+    """A record that cannot join a batch yet. It takes the outcome of the batch that it later joins."""
 
     __slots__ = (
         "acks",
@@ -17,6 +17,7 @@ class Deferred(Outcome):
         "deadline",
         "headers",
         "index",
+        "is_held",
         "key",
         "lookup_error",
         "timeout_s",
@@ -47,7 +48,8 @@ class Deferred(Outcome):
         self.timeout_s = timeout_s
         self.deadline = 0.0
         self.bytes = size
-        self.lookup_error: CorgiError | None = None  # the latest error of the metadata lookup
+        self.lookup_error: CorgiError | None = None  # the latest error of the metadata lookup, or why it is held
+        self.is_held = False  # it waits for other writes, and not for its topic
         self.batch: Outcome | None = None
         self.index = 0  # in ``batch``
 

@@ -6,6 +6,7 @@ work is per batch. A record's handle is (outcome, index): its batch's outcome an
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -68,6 +69,7 @@ class Producer:
         self.published = 0  # total bytes accepted by publish_values
         self.buffered = 0  # bytes published and not yet acknowledged or failed
         self.unobserved: Callable[[Outcome], None] | None = None  # see Outcome
+        self.hold: Callable[[Deferred], bool] | None = None  # takes records that must wait for other writes
         self._options = options
         self._routing = routing
         self._clock = clock
@@ -75,7 +77,7 @@ class Producer:
         self._need_topic = need_topic
         self._wake = wake
         self._lanes: tuple[dict[str, Lane], dict[str, Lane], dict[str, Lane]] = ({}, {}, {})
-        self._deferred: dict[str, list[Deferred]] = {}
+        self._deferred: dict[str | None, list[Deferred]] = {}  # by the topic that they wait for, if any
         self._space_waiters: list[tuple[Callable[[], None], str | None]] = []
         self._refusal = CorgiError("closed")
         self._batch_bytes = min(options.batch_bytes, options.buffer_bytes)
@@ -120,6 +122,10 @@ class Producer:
             size += len(value)
         if key is not None:
             size += len(key)
+        if self.hold is not None:
+            record = Deferred(topic, key, value, headers, timestamp, partition, acks, timeout_s, size)
+            if self.hold(record):
+                return record, 0
         lane = self._lanes[acks].get(topic)
         if lane is None:
             lane = self._open_lane(topic, acks)
@@ -222,7 +228,7 @@ class Producer:
         outcomes: list[Outcome] = []
         places: list[int] = []
         lane = self._open_lane(topic, acks)
-        if lane is None:
+        if lane is None or self.hold is not None:
             return outcomes, places
         keyed, queues = lane.keyed, lane.queues
         room = min(self._buffer_bytes - self.buffered, TURN_BYTES)
@@ -249,7 +255,7 @@ class Producer:
         """Return the queue of a record that needs nothing special. Any thread may call this. Raises CorgiError."""
         lane = self._lanes[QUORUM].get(topic)
         size = RECORD_OVERHEAD + len(key or b"") + len(value or b"") + _headers_bytes(headers)
-        if lane is None or lane.route.available or size > bytes_max or size > lane.limit:
+        if lane is None or lane.route.available or size > bytes_max or size > lane.limit or None in self._deferred:
             return None
         if headers and lane.route.queues:
             check_job_headers(headers, lane.route.priorities)
@@ -278,7 +284,7 @@ class Producer:
         if isinstance(outcome, Deferred):
             if outcome.batch is None:
                 outcome.unobserved = None
-                self._give_up(outcome.topic, [outcome])
+                self._give_up(None if outcome.is_held else outcome.topic, [outcome])
                 return True
             batch, index = outcome.batch, outcome.index
         assert isinstance(batch, OutgoingBatch)
@@ -302,24 +308,38 @@ class Producer:
             if name in lanes:
                 lanes[name] = self._make_lane(route, acks)
         for record in self._deferred.pop(name, ()):
-            self._release_bytes(record)
-            if record.done:
-                continue
-            try:
-                outcome, index = self.publish(
-                    name,
-                    record.key,
-                    record.value,
-                    record.headers,
-                    record.timestamp,
-                    record.wanted,
-                    record.acks,
-                    record.timeout_s,
-                )
-            except CorgiError as error:
-                record.fail(error)
-            else:
-                record.follow(outcome, index)
+            self._resume(record)
+
+    def keep_held(self, record: Deferred, cause: CorgiError) -> None:
+        """Keep a record that ``hold`` takes. ``cause`` is reported if it times out."""
+        record.is_held, record.lookup_error = True, cause
+        self._defer(record)
+
+    def release_held(self, record: Deferred) -> None:
+        """Move a held record into its batch, unless it has failed."""
+        if not record.done:
+            held = self._deferred[None]
+            held.remove(record)
+            if not held:
+                del self._deferred[None]
+            self._resume(record)
+
+    def _resume(self, record: Deferred) -> None:
+        """Publish a record that has already had its share of the buffer, and its place in the order."""
+        self._release_bytes(record)
+        if record.done:
+            return
+        limits = self._buffer_bytes, self.hold
+        self._buffer_bytes, self.hold = sys.maxsize, None
+        try:
+            fields = record.key, record.value, record.headers, record.timestamp
+            outcome, index = self.publish(record.topic, *fields, record.wanted, record.acks, record.timeout_s)
+        except CorgiError as error:
+            self._buffer_bytes, self.hold = limits
+            record.fail(error)
+        else:
+            self._buffer_bytes, self.hold = limits
+            record.follow(outcome, index)
 
     def waits_for(self, name: str, error: CorgiError) -> bool:
         """Return whether records are waiting for this topic, and store the lookup ``error`` for their timeout."""
@@ -328,10 +348,10 @@ class Producer:
             record.lookup_error = error
         return bool(records)
 
-    def topic_failed(self, name: str, error: CorgiError) -> None:
+    def topic_failed(self, name: str | None, error: CorgiError) -> None:
         """Fail the deferred records of a topic that does not exist, and drop its lanes."""
         for lanes in self._lanes:
-            lanes.pop(name, None)
+            lanes.pop(name or "", None)
         for record in self._deferred.pop(name, ()):
             self._release_bytes(record)
             if not record.done:
@@ -370,7 +390,7 @@ class Producer:
             if late:
                 self._give_up(name, late)
 
-    def _give_up(self, name: str, late: list[Deferred]) -> None:
+    def _give_up(self, name: str | None, late: list[Deferred]) -> None:
         """Fail deferred records whose deadline has passed."""
         kept = [record for record in self._deferred.pop(name) if record not in late]
         if kept:
@@ -514,16 +534,17 @@ class Producer:
                 callback()
 
     def _defer(self, record: Deferred) -> Handle:
-        """Hold a record until its topic is known."""
+        """Hold a record until its topic is known, or until ``release_held``."""
         if record.wanted is not None:
             _check_partition(record.wanted)
         record.unobserved = self.unobserved
         record.deadline = self._clock.now() + (record.timeout_s or self._options.publish_timeout_s)
-        records = self._deferred.setdefault(record.topic, [])
+        records = self._deferred.setdefault(None if record.is_held else record.topic, [])
         records.append(record)
         self.buffered += record.bytes
         if len(records) == 1:
-            self._need_topic(record.topic)
+            if not record.is_held:
+                self._need_topic(record.topic)
             self._wake()
         return record, 0
 

@@ -2,7 +2,7 @@
 
 The producer keeps plain publishes in order. Every other write is a request of its own, which retries and failovers can
 reorder. So the unfinished calls of a key form a lane, and only its first call may send. That call also waits for the
-producer's earlier batches. A plain publish enters a lane only if it has to wait, and leaves it once it is in a batch.
+producer's earlier batches. A plain message enters a lane only if that exists, and the producer holds it back meanwhile.
 
 Delayed messages have their own lanes, because they have no order relative to the others.
 
@@ -19,8 +19,12 @@ from typing import Any, NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.client.arguments import as_bytes, between, topic_name
+from corgi.client.core.deferred import Deferred
+from corgi.client.core.options import QUORUM
 from corgi.client.transport.requests import time_left
 from corgi.client.transport.shell import Shell
+
+EARLIER_HAS_NO_OUTCOME = "an earlier message with this key has no outcome"
 
 
 class Lane(NamedTuple):
@@ -47,10 +51,11 @@ class Turn:
     Attributes:
         holders: The call itself, and a shared request that carries its message. The last one removes it from the lane.
         waiter: Set while the call waits to become the first.
-        offer: Set with ``waiter`` if the first call may take the message along, and answer the waiter later.
+        offer: Set if the first call may take the message along, and then answer the waiter.
+        record: The plain message that has this turn, in place of a call.
     """
 
-    __slots__ = ("following", "holders", "lane", "offer", "previous", "waiter")
+    __slots__ = ("following", "holders", "lane", "offer", "previous", "record", "waiter")
 
     def __init__(self, lane: Lane, previous: Turn | None) -> None:
         self.lane = lane
@@ -59,6 +64,7 @@ class Turn:
         self.holders = 1
         self.waiter: asyncio.Future[Any] | None = None
         self.offer: Any = None
+        self.record: Deferred | None = None
 
 
 class CallOrder:
@@ -80,15 +86,34 @@ class CallOrder:
             yield
             return
         self._shell.check_loop()
-        task, turn = asyncio.current_task(), Turn(lane, self.last.get(lane))
-        if turn.previous is not None:
-            turn.previous.following = turn
-        self.last[lane] = self._by_task[task] = turn
+        task = asyncio.current_task()
+        turn = self._by_task[task] = self._append(lane)
         try:
             yield
         finally:
             if self._by_task.pop(task, None) is not None:
                 self.release(turn)
+
+    def _append(self, lane: Lane) -> Turn:
+        turn = self.last[lane] = Turn(lane, self.last.get(lane))
+        if turn.previous is not None:
+            turn.previous.following = turn
+        self._shell.core.producer.hold = self._hold
+        return turn
+
+    def _hold(self, record: Deferred) -> bool:
+        """Take a plain message if its lane exists. Those that must not depend on a majority are never held."""
+        lane = lane_of(record.topic, record.key, record.wanted, False)
+        route = self._shell.core.routing.topics.get(record.topic)
+        if lane is None or lane not in self.last or record.acks != QUORUM or (route is not None and route.available):
+            return False
+        self._shell.core.producer.keep_held(record, CorgiError("timeout", EARLIER_HAS_NO_OUTCOME))
+        own = self.current()  # a submit may have had to wait for the topic
+        turn = self._by_task.pop(asyncio.current_task()) if own and own.lane == lane else self._append(lane)
+        turn.record = record
+        if turn.previous is None:
+            self._advance(turn)
+        return True
 
     def leave(self) -> None:
         """End the running task's turn before its block ends."""
@@ -98,19 +123,32 @@ class CallOrder:
     def release(self, turn: Turn) -> None:
         """Remove one of a turn's holders."""
         turn.holders -= 1
-        if turn.holders:
-            return
+        if not turn.holders:
+            self._remove(turn)
+            if turn.previous is None:
+                self._advance(turn.following)
+
+    def _advance(self, first: Turn | None) -> None:
+        """Release the plain messages at the front of a lane, and wake the call behind them."""
+        while first is not None and first.record is not None:
+            self._shell.core.producer.release_held(first.record)
+            self._remove(first)
+            first = first.following
+        if first is not None and first.waiter is not None and not first.waiter.done():
+            first.waiter.set_result(None)
+
+    def _remove(self, turn: Turn) -> None:
         previous, following = turn.previous, turn.following
         if previous is not None:
             previous.following = following
         if following is not None:
             following.previous = previous
-            if previous is None and following.waiter is not None and not following.waiter.done():
-                following.waiter.set_result(None)
         elif previous is not None:
             self.last[turn.lane] = previous
         else:
             del self.last[turn.lane]
+            if not self.last:
+                self._shell.core.producer.hold = None
 
     async def wait(self, timeout_s: float) -> float:
         """Wait until the running task may send a request. Return the remaining timeout, of which 0 is the default."""
@@ -120,13 +158,12 @@ class CallOrder:
             await self.until_stored(turn, time_left(self._shell, timeout_s, began))
         return time_left(self._shell, timeout_s, began)
 
-    async def until_first(self, turn: Turn, timeout_s: float, offer: object = None) -> Any:
-        """Wait for the earlier calls of a lane, and return None, or the answer to the ``offer``. Raises "timeout"."""
+    async def until_first(self, turn: Turn, timeout_s: float) -> Any:
+        """Wait for the earlier calls of a lane, and return None, or the answer to its ``offer``. Raises "timeout"."""
         if turn.previous is None:
             return None
         timeout_s = timeout_s or self._shell.options.publish_timeout_s
         waiter = turn.waiter = self._shell.loop.create_future()
-        turn.offer = offer
 
         def expire() -> None:
             if turn.waiter is waiter and not waiter.done():
@@ -137,7 +174,7 @@ class CallOrder:
             return await waiter
         finally:
             timer.cancel()
-            turn.waiter = turn.offer = None
+            turn.waiter = None
 
     async def until_stored(self, turn: Turn, timeout_s: float) -> None:
         """Wait for the outcomes of the plain publishes that may have a turn's key. Raises "timeout"."""
@@ -154,5 +191,5 @@ class CallOrder:
 
 
 def _timeout(timeout_s: float) -> CorgiError:
-    text = f"an earlier message with this key had no outcome within {timeout_s:g} s; this one was not sent"
+    text = f"{EARLIER_HAS_NO_OUTCOME} after {timeout_s:g} s; this one was not sent"
     return CorgiError("timeout", text, in_doubt=False)

@@ -38,7 +38,7 @@ from corgi.wire.dedup_messages import (
 from corgi.wire.delay_messages import PublishLater, PublishLaterReply
 
 ALONE_MAX = 16  # publishes in flight, up to which each has its own request at once
-SAME_DEADLINE_S = 0.1  # calls of a key whose deadlines differ by less can share a request
+SAME_DEADLINE_SHARE = 0.05  # of their timeout: calls of a key whose deadlines differ by less can share a request
 
 
 class Item(NamedTuple):
@@ -85,11 +85,17 @@ class _Outcome(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """The item of a call that waits in its lane."""
+    """The item of a call in a lane, with the time at which the call began."""
 
     item: Item
-    deadline: float
+    began: float
+    timeout_s: float
     call: WriteCall | None
+
+    def can_follow(self, first: _Offer) -> bool:
+        """Return whether it can share a request that ends at the deadline of ``first``."""
+        apart_s = abs(self.began + self.timeout_s - first.began - first.timeout_s)
+        return self.item.kind == first.item.kind and apart_s <= SAME_DEADLINE_SHARE * self.timeout_s
 
 
 @dataclass(slots=True)
@@ -126,6 +132,8 @@ class Gatherer:
     async def send(self, item: Item, timeout_s: float) -> PublishOnceReply:
         """Publish an item in the running task's turn, as a step of a ``write_call``. Raises CorgiError."""
         shell, turn, began = self.shell, self.order.current(), self.shell.loop.time()
+        if turn is not None:
+            turn.offer = _Offer(item, began, timeout_s, current_call()) if self._can_share(item) else None
         self._in_flight += 1
         try:
             reply, left_s = None, timeout_s
@@ -134,23 +142,28 @@ class Gatherer:
                 reply = outcome and _result_of(outcome, current_call())
                 left_s = timeout_s if reply else time_left(shell, timeout_s, began)
                 if reply is None and (outcome is None or not outcome.is_hindered):
-                    reply = await self.send_alone(item, await self.order.wait(left_s) if outcome else left_s)
+                    reply = await self.send_alone(item, await self._wait_alone(turn, left_s) if outcome else left_s)
         finally:
             self._in_flight -= 1
         if not reply.duplicate:
             self._due_times.note(item.request, reply.due_ms)
         return reply
 
+    async def _wait_alone(self, turn: Turn | None, timeout_s: float) -> float:
+        """Wait to send an item whose shared request was refused, and return the remaining timeout."""
+        if turn is not None:
+            turn.offer = None
+        return await self.order.wait(timeout_s)
+
     async def _share(self, item: Item, turn: Turn | None, timeout_s: float) -> _Outcome | None:
         """Wait for an item's turn. Under load, send it in a shared request. Raises "timeout"."""
         call, outcome = current_call(), None
         if turn is not None:
-            began = self.shell.loop.time()
+            began, was_first = self.shell.loop.time(), turn.previous is None
             await self.order.until_stored(turn, timeout_s)
-            if turn.previous is not None:
-                offer = _Offer(item, began + timeout_s, call) if self._can_share(item) else None
-                outcome = await self.order.until_first(turn, time_left(self.shell, timeout_s, began), offer)
-                if outcome is None:  # plain publishes may have left the lane meanwhile
+            if not was_first:
+                outcome = await self.order.until_first(turn, time_left(self.shell, timeout_s, began))
+                if outcome is None:  # plain messages may have left the lane meanwhile
                     await self.order.until_stored(turn, time_left(self.shell, timeout_s, began))
             timeout_s = time_left(self.shell, timeout_s, began)
         if outcome is None:
@@ -225,7 +238,7 @@ class Gatherer:
             del self._open[key]
         try:
             for turn in gathering.turns.copy():
-                _take_following(gathering, turn, self.shell.loop.time() + timeout_s)
+                _take_following(gathering, turn)
             for future, outcome in zip(
                 gathering.futures, await self._send_shared(gathering.items, timeout_s), strict=True
             ):
@@ -266,18 +279,18 @@ class Gatherer:
         return [_Outcome(reply, None, asked.in_doubt, is_hindered) for reply in replies]
 
 
-def _take_following(gathering: _Gathering, turn: Turn, deadline: float) -> None:
+def _take_following(gathering: _Gathering, turn: Turn) -> None:
     """Add the calls that wait directly behind a turn to its request, as far as they can share it."""
-    kind = gathering.items[0].kind
+    first: _Offer = turn.offer
     while (following := turn.following) is not None and following.offer is not None:
-        item, own_deadline, call = cast("_Offer", following.offer)
+        offer: _Offer = following.offer
         waiter = following.waiter
-        if waiter is None or waiter.done() or not item.fits(len(gathering.items), gathering.size):
+        if waiter is None or waiter.done():
             return
-        if item.kind != kind or abs(own_deadline - deadline) > SAME_DEADLINE_S:
+        if not (offer.can_follow(first) and offer.item.fits(len(gathering.items), gathering.size)):
             return
         following.waiter = None
-        gathering.add(item, waiter, turn := following, call)
+        gathering.add(offer.item, waiter, turn := following, offer.call)
 
 
 def _result_of(outcome: _Outcome, call: WriteCall | None) -> PublishOnceReply | None:

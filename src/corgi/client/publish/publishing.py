@@ -201,8 +201,11 @@ class Publisher:
                 self._gatherer, self.timers, *fields, dedup_id=dedup_id, dedup_for=dedup_for, timer_id=timer_id,
                 delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
-        if self._order.last or self._producer.full:
-            timeout_s = await self._wait_for_turn(topic, key, partition, timeout_s)
+        if self._producer.full:
+            self._order.leave()  # the messages that are held behind its turn may be what fills the buffer
+            began = self._shell.loop.time()
+            await self._wait_for_space(timeout_s or self._shell.options.publish_timeout_s, topic)
+            timeout_s = time_left(self._shell, timeout_s, began)
         outcome, index = self._enqueue(topic, value, key, headers, timestamp, partition, acks, timeout_s)
         if outcome.done:
             return receipt_of(outcome, index)
@@ -510,18 +513,6 @@ class Publisher:
         await asyncio.sleep(0)
 
     # Waiting
-
-    async def _wait_for_turn(self, topic: str, key: Key, partition: int | None, timeout_s: float) -> float:
-        """Wait until a plain message can be added to its batch, and return the remaining timeout."""
-        began = self._shell.loop.time()
-        with self._order.enter(lane_of(topic, key, partition, False)):
-            if (turn := self._order.current()) is not None:
-                await self._order.until_first(turn, timeout_s)
-            if self._producer.full:
-                left_s = time_left(self._shell, timeout_s or self._shell.options.publish_timeout_s, began)
-                await self._wait_for_space(left_s, topic)
-            self._order.leave()  # the turn may be that of a submit, which also waits for the outcome
-        return time_left(self._shell, timeout_s, began)
 
     async def _wait_for_space(self, timeout_s: float | None, topic: str | None = None) -> None:
         try:

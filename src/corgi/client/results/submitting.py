@@ -83,7 +83,7 @@ class Submitter:
         self, topic: str, value: Value, decode: Callable[[bytes], R], options: SubmitOptions, *, request: bool = False
     ) -> SubmittedJob[R]:
         """Implement ``Corgi.submit``."""
-        if options and (lane := self._lane_to_enter(topic, options)) is not None:
+        if options and (lane := self.lane_to_enter(topic, options)) is not None:
             with self._gatherer.order.enter(lane):
                 return await self.submit(topic, value, decode, options, request=request)
         _check_options(options, SubmitOptions.__optional_keys__, "submit")
@@ -118,7 +118,7 @@ class Submitter:
         )  # fmt: skip
         return self._stored(token, expiry_of(headers) or 0, decode, receipt)
 
-    def _lane_to_enter(self, topic: str, options: SubmitOptions) -> Lane | None:
+    def lane_to_enter(self, topic: str, options: SubmitOptions) -> Lane | None:
         """Return the lane of a job that may wait before it is in a batch, unless the call has its turn."""
         is_known = type(topic) is str and topic in self._shell.core.routing.topics
         if (is_known and options.keys() <= _PLAIN_OPTIONS) or self._gatherer.order.current() is not None:
