@@ -37,7 +37,7 @@ BOUNDED = {
     "at most MARKS_MAX": ("Machine.timeline",),
     "at most NAMES_MAX": ("Machine.producer_names",),
     "at most POSTINGS_MAX": ("HistoryIndexes._by_group",),
-    "at most LAST_DUE_MAX": ("Timers._last_due_ms",),
+    "at most REMEMBERED_MAX": ("LastDueTimes._due_ms",),
     "the next use removes the expired entries": (
         "Timers.history", "GroupCheck._known", "ObjectReads._active", "OvertakenGroups._warned_at",
     ),
