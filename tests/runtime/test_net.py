@@ -38,6 +38,8 @@ from corgi.server.runtime.net import Listener
 from corgi.server.runtime.turn import READERS_PER_TURN, Turn
 from corgi.wire import messages as m
 from corgi.wire.frame import FRAME, encode_frame
+from corgi.wire.group_messages import GroupHeartbeat
+from corgi.wire.queue_messages import Work
 from corgi.wire.receiver import Scratch
 from corgi.wire.trace_messages import ReadEvents
 from waiting import PATIENCE_S, eventually
@@ -446,6 +448,26 @@ async def test_a_client_that_never_reads_is_cut_off_by_time(port: Port, monkeypa
     assert (await reader.ask(m.Ping())).message == m.Pong()
     await probe.close()
     await reader.close()
+
+
+@pytest.mark.parametrize(
+    "joining",
+    [Work(1, TopicId(16), 0, "g", "w", 1, session_ms=60_000), GroupHeartbeat("g", "m", 0, ("t",), session_ms=60_000)],
+    ids=["worker", "member"],
+)
+async def test_stalled_consumer_stays_connected_for_its_session(
+    port: Port, joining: m.WireMessage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probe = await Probe.connect(port.port)
+    probe.request(joining)
+    await eventually(lambda: port.events.requests)
+    session = port.events.requests[0][0]
+    assert isinstance(session, net.ClientPort)
+    for stalled_s, cut_off in ((59, 0), (61, 1)):
+        monkeypatch.setattr(listening.StallTimer, "seconds", Mock(return_value=stalled_s))
+        session.watch(0)
+        assert port.listener.statistics().cut_off == cut_off
+    await probe.close()
 
 
 async def test_silent_connection_is_closed(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,6 +39,7 @@ from corgi.wire.group_messages import GroupHeartbeat
 from corgi.wire.lookup_messages import LookUpKey
 from corgi.wire.messages import Fetch, LeaderChanged, Metadata, Ping, Produce, Subscribe, WireMessage
 from corgi.wire.poll_messages import Poll
+from corgi.wire.queue_messages import Work
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession, encode_error
 from corgi.wire.trace_messages import ReadEvents
@@ -51,6 +52,7 @@ OUTAGE_FACTOR = 8
 _ABANDONED = frozenset(
     request.TYPE for request in (Fetch, Poll, LookUpKey, ReadEvents, Subscribe, GroupHeartbeat, Ping, Login)
 )
+_SESSIONS = (Work.TYPE, GroupHeartbeat.TYPE)
 _BROKEN_PROTOCOL = ("malformed-frame", "frame-too-large")
 _SIGN_OF_LIFE = LeaderChanged(())
 
@@ -102,6 +104,7 @@ class ClientPort:
         "_pending",
         "_pending_bytes",
         "_pending_factor",
+        "_session_s",
         "_since",
         "_ticks",
         "_unread",
@@ -126,6 +129,7 @@ class ClientPort:
         self._watches = False  # it has asked for pushes about leaders
         self.closed = False
         self._unread = StallTimer()
+        self._session_s = 0.0  # the longest session timeout of its consumers
         self._since: float | None = None  # when it was first found not to have logged in
         self._guard: Guard | None = None  # if set, the broker sees it in place of this port
         if listener.users is not None and listener.users.authority.policy.files.native != "off":
@@ -239,6 +243,8 @@ class ClientPort:
                 self._connection.hold(Hold.PENDING)
         if frame.type == Metadata.TYPE and isinstance(message, Metadata) and message.watch:
             self._watches = True
+        elif frame.type in _SESSIONS and isinstance(message, Work | GroupHeartbeat):
+            self._session_s = max(self._session_s, message.session_ms / 1000)
         if not self._known:
             self._known = True
             if self._guard is None and type(message) is Login and self._listener.users is not None:
@@ -267,6 +273,7 @@ class ClientPort:
     def watch(self, now: float) -> None:
         """Disconnect a client that has read nothing for STALL_S, or is late to log in.
 
+        A consumer with a longer session timeout gets that long, because a disconnect would end its session.
         A paused client gets no answer to its pings. Without a sign of life, it would send its batches again.
         """
         if self._connection.has_backpressure or self._pending_factor > 1:
@@ -281,8 +288,8 @@ class ClientPort:
                 self._refuse(CorgiError("timeout", f"the client did not log in within {HELLO_S:.0f} s"))
         else:
             self._connection.established = True
-        if self._unread.seconds(self._connection, now) > STALL_S:
-            self._cut_off(f"has read nothing for {STALL_S:.0f} s")
+        if self._unread.seconds(self._connection, now) > (limit_s := max(STALL_S, self._session_s)):
+            self._cut_off(f"has read nothing for {limit_s:.0f} s")
 
     def end(self, error: CorgiError, within_s: float) -> None:
         """Close the connection once its accepted writes are answered, but after ``within_s`` at the latest."""
