@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,10 @@ from celery import signals
 from celery_tasks import app
 
 from corgi import CorgiError
-from corgi.contrib.celery import channel
+from corgi.contrib.celery import channel, solo
 from corgi.contrib.jobs import ResultStore
 from corgi.contrib.jobs.pending_results import PendingResults
-from waiting import eventually
+from waiting import PATIENCE_S, eventually
 
 FOLDER = Path(os.environ["TEST_CELERY_FOLDER"])
 _put_many_new, _put, _wait = ResultStore.put_many_new, ResultStore.put, PendingResults.wait
@@ -46,7 +47,9 @@ def noted_wait(pending: PendingResults, *arguments: Any, **options: Any) -> None
 
 
 ResultStore.put_many_new, ResultStore.put, PendingResults.wait = held, refusing, noted_wait
-channel.RESULTS_WAIT_S = 0.1
+channel.RESULTS_WAIT_S = float(os.environ.get("TEST_RESULTS_WAIT_S", "0.1"))
+signals.worker_shutdown.connect(lambda **_: note("stopped", ""), weak=False)
+solo.SHORT_S = PATIENCE_S
 channel.Channel.is_busy = True  # otherwise it depends on when tasks arrive
 
 
@@ -55,6 +58,11 @@ def plain(self: Any, value: Any, *_: Any) -> Any:
     assert self.request.delivery_info.keys() <= {"exchange", "routing_key", "priority", "redelivered", "corgi_job"}
     note("runs", self.request.id)
     return value
+
+
+@app.task(name="crashes", acks_late=True)
+def crashes() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 @app.task(name="early")

@@ -222,7 +222,7 @@ TABLE = [
 # These wait for no answer of the client's thread, but for a message, with a timeout in the caller's thread.
 TESTED_BELOW = {"Receiver.receive", "Receiver.__next__"}
 WORKERS_ONLY = {"DramatiqBroker.consume", "DramatiqBroker.emit_before", "DramatiqBroker.emit_after"}
-WORKERS_ONLY |= {"Channel.start", "Channel.settle", "Channel.forget", "Channel.acknowledge"}
+WORKERS_ONLY |= {"Channel.start", "Channel.settle", "Channel.forget", "Channel.acknowledge", "Channel.await_finished"}
 WORKERS_ONLY |= {"CeleryBackend.may_defer_to", "CeleryBackend.result_of"}
 DATABASE_ONLY = {"DjangoStoredOutbox.status", "DjangoStoredOutbox.confirm", "DjangoBackend.check"}
 GIVE_UP_QUIETLY = {"Outbox.close", "StoredOutbox.close", "DjangoOutbox._send", "Channel.close"}

@@ -83,6 +83,33 @@ def test_warm_shutdown_waits_for_results_without_a_limit(shop, pool, concurrency
     assert ({result.state for result in results}, shop.unsettled()) == ({states.SUCCESS}, 0)
 
 
+@pytest.mark.parametrize(("pool", "concurrency"), [("solo", 1), ("prefork", 2)])
+def test_cold_shutdown_ends_the_wait_for_results(shop, pool, concurrency):
+    results = [shop.send("plain", "x" * (200 - number)) for number in range(20)]
+    with shop.worker(pool, concurrency) as worker:
+        eventually_sync(lambda: len(shop.runs()) == 20 and shop.batches())
+        before = len(shop.waits())
+        worker.send_signal(signal.SIGTERM)
+        eventually_sync(lambda: len(shop.waits()) > before + 2)
+        worker.send_signal(signal.SIGQUIT)
+        eventually_sync((shop.folder / "stopped").exists)
+    assert shop.unsettled() >= sum(result.state == states.PENDING for result in results) > 0
+
+
+def test_solo_worker_settles_finished_tasks_before_an_unknown_one(shop, monkeypatch):
+    monkeypatch.setenv("TEST_RESULTS_WAIT_S", str(PATIENCE_S))
+    shop.release()
+    results = [shop.send("plain", "x" * (200 - number)) for number in range(20)]
+    with shop.worker() as worker:
+        eventually_sync(lambda: not shop.unsettled())
+        worker.send_signal(signal.SIGSTOP)  # so that it receives the next ones together
+        results += [shop.send("plain", number) for number in range(5)]
+        shop.send("crashes")
+        worker.send_signal(signal.SIGCONT)
+        worker.wait(PATIENCE_S)
+    assert ({result.state for result in results}, shop.unsettled()) == ({states.SUCCESS}, 1)
+
+
 def test_results_that_something_follows_are_not_deferred(shop):
     plain = partial(shop.app.signature, "plain")
     results = [

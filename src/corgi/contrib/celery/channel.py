@@ -148,7 +148,7 @@ class Message(kombu.message.Message):  # type: ignore[misc]
     def ack_lease(self) -> None:
         """Acknowledge the lease. This runs in the client's thread."""
         assert self.arrival.lease is not None
-        self._stored = self.arrival.lease.ack()
+        self._stored = self.channel.last_ack = self.arrival.lease.ack()
 
     def discard_body(self) -> None:
         """Free the pieces of a large body, once the acknowledgement is stored. No dead letter may refer to them."""
@@ -172,6 +172,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     Attributes:
         on_withdrawn: Set by a consumer that buffers messages, and called in its thread to drop the withdrawn ones.
             That consumer may set `starts_later` in its callback. All other messages start on delivery.
+        last_ack: The latest acknowledgement that it has sent.
     """
 
     def __init__(self, transport: Owner, channel_id: int) -> None:
@@ -180,6 +181,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         self.closed = False
         self.events: dict[str, set[Any]] = defaultdict(set)
         self.on_withdrawn: Callable[[], None] | None = None
+        self.last_ack: Settlement | None = None
         self._owner = transport
         self._kombu_connection = transport.client
         self._consumers: dict[str, Consumer] = {}  # by tag
@@ -536,6 +538,21 @@ class Channel(StdChannel):  # type: ignore[misc]
         """Call a method of a lease, from any thread. Calls keep their order."""
         if self._settlements is not None:
             self._settlements.add(partial(method, *arguments))
+
+    def await_finished(self) -> None:
+        """Wait until the results and acknowledgements of finished tasks are stored, but not through an outage."""
+        client = self._owner.broker.client
+        pending = PendingResults.of(client)
+        earlier = pending.unstored()
+
+        async def stored() -> None:
+            await pending.until_stored(earlier)
+            for ack in filter(None, (self.last_ack, pending.last_ack)):
+                await ack
+
+        self._flush()
+        with suppress(CorgiError):
+            client.wait_for(stored, limit=limits.at_most(RESULTS_WAIT_S))
 
     def _flush(self) -> None:
         if self._settlements is not None:

@@ -28,7 +28,7 @@ from kombu.exceptions import KombuError
 
 from corgi import Corgi, CorgiError
 from corgi._internal import Reason, allows_attempt
-from corgi.contrib.celery import bodies, contexts, deferred, etas, prefetched, records
+from corgi.contrib.celery import bodies, contexts, deferred, etas, prefetched, records, solo
 from corgi.contrib.celery.backend import CorgiBackend
 from corgi.contrib.celery.broker import JOB_FIELD
 from corgi.contrib.celery.channel import Message, delivering
@@ -96,6 +96,7 @@ def _reporting(base: type) -> type:
 
 
 def _methods(base: Any) -> dict[str, Callable[..., Any]]:
+    @solo.settling_first
     def execute_using_pool(request: Any, pool: Any, **options: Any) -> Any:
         message = request.message
         # These pools have a queue of their own, and call `on_accepted` in the thread that then runs the task.

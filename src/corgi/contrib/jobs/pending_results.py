@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import cast
 
-from corgi import Corgi, CorgiError
+from corgi import Corgi, CorgiError, Settlement
 from corgi._internal import limits
 from corgi.contrib.jobs.process_client import ProcessClient
 from corgi.contrib.jobs.result_batches import Result, ResultBatches
@@ -27,13 +27,18 @@ _is_failing: ContextVar[bool] = ContextVar("corgi_failing_refused_result", defau
 
 
 class PendingResults:
-    """The pending results of one client. Any thread may add to them, but no greenlet."""
+    """The pending results of one client. Any thread may add to them, but no greenlet.
+
+    Attributes:
+        last_ack: The latest acknowledgement of a task whose result was stored here.
+    """
 
     def __init__(self, client: ProcessClient) -> None:
         self._batches = ResultBatches(client.connection, partial(client.spawn, finish=True), self._conclude)
         self._client = client
         self._unstored: dict[int, Result] = {}  # waiting or in flight, by their id()
         self._progress = asyncio.Event()
+        self.last_ack: Settlement | None = None
 
     @classmethod
     def of(cls, client: ProcessClient) -> PendingResults:
@@ -111,7 +116,7 @@ class PendingResults:
 
     def _acknowledge(self, result: Result) -> None:
         with suppress(CorgiError):  # it was withdrawn, and the cluster redelivers it
-            _ = result.task.ack()
+            self.last_ack = result.task.ack()
         self._forget(result)
 
     def _forget(self, result: Result) -> None:
