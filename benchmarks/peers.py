@@ -1,6 +1,6 @@
 """Compares Corgi with Python's job systems, and with three nodes of Kafka, NATS, Redis or RabbitMQ on this machine.
 
-    python benchmarks/peers.py --install             one run against the job systems and Kafka, in about 45 minutes
+    python benchmarks/peers.py --install             one run against the job systems, Kafka and flows, in an hour
     python benchmarks/peers.py --install --write     also record it, and update the README and the performance page
     python benchmarks/peers.py --install --peers nats,redis --tests throughput,small,latency,jobs,gap
     python benchmarks/peers.py --install --peers job-systems --systems celery,dramatiq
@@ -57,7 +57,9 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -73,6 +75,7 @@ from benchmarks.brokers.servers.redis import Redis
 from benchmarks.brokers.turns import ROOT, Client, Plan, Turns
 from benchmarks.flow_systems import restate_rounds
 from benchmarks.flow_systems import rounds as flow_rounds
+from benchmarks.flow_systems import tables as flow_tables
 from benchmarks.job_systems import catalog, rounds, tables
 
 import corgi
@@ -91,7 +94,8 @@ PAGE = Path("docs/reference/performance.md")
 RESULTS = Path("benchmarks/results.json")
 JOB_SYSTEMS = "job-systems"
 JOB_RESULTS = Path("benchmarks/job_results.json")
-RECORDED = [JOB_SYSTEMS, "kafka"]
+FLOW_RESULTS = Path("benchmarks/flow_results.json")
+RECORDED = [JOB_SYSTEMS, "kafka", restate_rounds.RESTATE, flow_rounds.DBOS]
 
 
 def main() -> None:
@@ -102,10 +106,11 @@ def main() -> None:
     if options.keep and (len(options.peers) != 1 or "gap" in options.tests):
         parser.error("--keep needs exactly one peer, and no gap test, which kills a node")
     if options.write and (options.systems or not set(options.peers) <= set(RECORDED)):
-        parser.error("--write records only Kafka and all job systems; leave it out to print the tables of others")
+        parser.error("--write records only Kafka, Restate, DBOS and all job systems; leave it out for others")
     if options.render:
         write(options.write or ROOT, load(options.write or ROOT))
         write_jobs(options.write or ROOT, load(options.write or ROOT, JOB_RESULTS))
+        write_flows(options.write or ROOT, load(options.write or ROOT, FLOW_RESULTS))
         return
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     packages = Packages(options.packages.resolve())
@@ -141,6 +146,15 @@ def write_jobs(root: Path, recorded: results.Run) -> None:
     (root / JOB_RESULTS).write_text(results.dumps(recorded), encoding="utf-8")
     for path, paragraphs in {root / "README.md": tables.headline(recorded), root / PAGE: tables.page(recorded)}.items():
         text = report.with_block(path.read_text(encoding="utf-8"), paragraphs, tables.BEGIN)
+        path.write_text(text, encoding="utf-8")
+
+
+def write_flows(root: Path, runs: Mapping[str, results.Run]) -> None:
+    """Like ``write``, for the runs against Restate and DBOS."""
+    (root / FLOW_RESULTS).write_text(results.dumps(runs), encoding="utf-8")
+    blocks = {root / "README.md": flow_tables.headline(runs), root / PAGE: flow_tables.page(runs)}
+    for path, paragraphs in blocks.items():
+        text = report.with_block(path.read_text(encoding="utf-8"), paragraphs, flow_tables.BEGIN)
         path.write_text(text, encoding="utf-8")
 
 
@@ -273,7 +287,7 @@ def compare_flows(options: argparse.Namespace) -> bool:
     if not (packages / flow_rounds.DBOS).is_dir():
         tell("DBOS is left out: it is not here; --install fetches it")
         return False
-    print(*flow_rounds.compare(options.rounds, options.seconds, packages, tell), sep="\n", flush=True)
+    measure_flows(flow_rounds.DBOS, flow_rounds, options)
     return True
 
 
@@ -285,8 +299,24 @@ def compare_restate(options: argparse.Namespace) -> bool:
     if not restate_rounds.is_installed(packages):
         tell("Restate is left out: it is not here; --install fetches it, with npm")
         return False
-    print(*restate_rounds.compare(options.rounds, options.seconds, packages, tell), sep="\n", flush=True)
+    measure_flows(restate_rounds.RESTATE, restate_rounds, options)
     return True
+
+
+def measure_flows(key: str, peer: ModuleType, options: argparse.Namespace) -> None:
+    """Make one run with a module of ``flow_systems``, print it, and record it if requested. Raises PeerError."""
+    packages = options.packages.resolve()
+    run: dict[str, Any] = {
+        "began": time.strftime("%Y-%m-%d %H:%M:%S"),
+        "machine": machine(os.getloadavg()[0]),
+        "version": corgi.__version__,
+        "peer": peer.title(packages),
+    }
+    measure = partial(peer.measure, seconds=options.seconds, packages=packages)
+    run["rounds"] = flow_rounds.take_turns(run["peer"], measure, options.rounds, tell)
+    print(*flow_tables.page({key: run}), sep="\n\n", flush=True)
+    if options.write:
+        write_flows(options.write, {**load(options.write, FLOW_RESULTS), key: run})
 
 
 def our_ways(peer: str) -> list[Way]:

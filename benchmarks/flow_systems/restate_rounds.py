@@ -14,12 +14,11 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from benchmarks.brokers.cluster import PeerError, output_of
-from benchmarks.flow_systems.rounds import START_S, Figures, environment_with, ratio_lines
-from benchmarks.flow_systems.workloads import WORKLOADS
+from benchmarks.flow_systems.rounds import START_S, Figures, environment_with
 from benchmarks.job_systems import servers
 from benchmarks.job_systems.catalog import CORGI, CORGI_THREE
 
@@ -55,27 +54,18 @@ def is_installed(packages: Path) -> bool:
     return _python(packages).is_dir() and _server(packages).exists()
 
 
-def compare(count: int, seconds: float, packages: Path, report: Callable[[str], None]) -> list[str]:
-    """Take ``count`` rounds, each with new servers, and return the lines of the result. Raises PeerError."""
-    rounds: dict[str, list[dict[str, Figures]]] = {RESTATE: [], CORGI: [], CORGI_THREE: []}
-    for number in range(count):
-        for name in list(rounds)[:: -1 if number % 2 else 1]:
-            rounds[name].append(found := measure(name, seconds, packages))
-            report(f"{name}, flows/s: {', '.join(f'{key} {one["flows_per_s"]:.0f}' for key, one in found.items())}")
-    version = output_of(str(_server(packages)), "--version").strip()
-    lines = []
-    for key, workload in WORKLOADS.items():
-        figures = {name: [one[key] for one in turns] for name, turns in rounds.items()}
-        lines += [f"{workload.title}, against {version}:", *ratio_lines(figures, RESTATE)]
-    return lines
+def title(packages: Path) -> str:
+    """Return the peer's name with its version."""
+    return "Restate " + output_of(str(_server(packages)), "--version").split()[-1]
 
 
 def measure(name: str, seconds: float, packages: Path) -> dict[str, Figures]:
     """Return the figures of one system, by workload. Raises PeerError."""
-    environment = environment_with(_python(packages) if name == RESTATE else None)
+    is_ours = name in (CORGI, CORGI_THREE)
+    environment = environment_with(None if is_ours else _python(packages))
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corgi-flows-")))
-        running = _restate(folder, packages, environment) if name == RESTATE else _corgi(name, folder, environment)
+        running = _corgi(name, folder, environment) if is_ours else _restate(folder, packages, environment)
         words = [sys.executable, "-m", "benchmarks.flow_systems.caller", stack.enter_context(running), str(seconds)]
         figures: dict[str, Figures] = servers.next_line(stack.enter_context(servers.process(words, env=environment)))
         return figures

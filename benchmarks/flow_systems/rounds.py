@@ -13,7 +13,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from statistics import median
 
 from benchmarks.brokers.cluster import PeerError
 from benchmarks.brokers.turns import ROOT
@@ -35,29 +34,21 @@ def postgres_programs() -> Path | None:
     return None if found is None else Path(found).resolve().parent
 
 
-def compare(count: int, seconds: float, packages: Path, report: Callable[[str], None]) -> list[str]:
-    """Take ``count`` rounds, each with new servers, and return the lines of the result. Raises PeerError."""
-    rounds: dict[str, list[Figures]] = {DBOS: [], CORGI: [], CORGI_THREE: []}
+def title(packages: Path) -> str:
+    """Return the peer's name with its version."""
+    return "DBOS " + next((packages / DBOS).glob("dbos-*.dist-info")).stem.removeprefix("dbos-")
+
+
+def take_turns(
+    peer: str, measure: Callable[[str], dict[str, Figures]], count: int, report: Callable[[str], None]
+) -> dict[str, list[dict[str, Figures]]]:
+    """Take ``count`` rounds, each with new servers, and return each system's figures. Raises PeerError."""
+    rounds: dict[str, list[dict[str, Figures]]] = {peer: [], CORGI: [], CORGI_THREE: []}
     for number in range(count):
         for name in list(rounds)[:: -1 if number % 2 else 1]:
-            rounds[name].append(_measure(name, seconds, packages))
-            report(f"{name}: {', '.join(f'{key} {one:.4g}' for key, one in rounds[name][-1].items())}")
-    version = next((packages / DBOS).glob("dbos-*.dist-info")).name.removesuffix(".dist-info")
-    return [f"Flows of three steps, against {version}:", *ratio_lines(rounds, DBOS)]
-
-
-def ratio_lines(rounds: dict[str, list[Figures]], peer: str) -> list[str]:
-    """Return the medians of each system's rounds, and those of its ratios to the peer within a round."""
-    lines = []
-    for key in ("flows_per_s", "p50_ms"):
-        theirs = [figures[key] for figures in rounds[peer]]
-        lines.append(f"{key}, {peer}: {median(theirs):.4g}")
-        for name in [name for name in rounds if name != peer]:
-            ours = [figures[key] for figures in rounds[name]]
-            ratios = [own / other for own, other in zip(ours, theirs, strict=True)]
-            spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-            lines.append(f"{key}, {name}: {median(ours):.4g}, ratio {spread}")
-    return lines
+            rounds[name].append(found := measure(name))
+            report(f"{name}, flows/s: {', '.join(f'{key} {one["flows_per_s"]:.0f}' for key, one in found.items())}")
+    return rounds
 
 
 def environment_with(packages: Path | None) -> dict[str, str]:
@@ -66,7 +57,9 @@ def environment_with(packages: Path | None) -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
-def _measure(name: str, seconds: float, packages: Path) -> Figures:
+def measure(system: str, seconds: float, packages: Path) -> dict[str, Figures]:
+    """Return the figures of one system, for its only workload. Raises PeerError."""
+    name = system if system in (CORGI, CORGI_THREE) else DBOS
     environment = environment_with(packages / DBOS if name == DBOS else None)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corgi-flows-")))
@@ -77,7 +70,7 @@ def _measure(name: str, seconds: float, packages: Path) -> Figures:
         )
         words = [sys.executable, "-W", "ignore", "-m", "benchmarks.flow_systems.client", name, url, str(seconds)]
         figures: Figures = servers.next_line(stack.enter_context(servers.process(words, env=environment)))
-        return figures
+        return {"three": figures}
 
 
 @contextlib.contextmanager

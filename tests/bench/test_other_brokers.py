@@ -172,7 +172,7 @@ def test_run_that_leaves_a_row_of_the_readme_empty_fails(monkeypatch, tmp_path: 
 def test_other_brokers_are_not_recorded(monkeypatch, tmp_path: Path, capsys) -> None:
     with pytest.raises(SystemExit):
         run_command(monkeypatch, tmp_path, "--peers", "nats")
-    assert "records only Kafka and all job systems" in capsys.readouterr().err
+    assert "records only Kafka, Restate, DBOS and all job systems" in capsys.readouterr().err
 
 
 def test_documents_show_the_recorded_results() -> None:
