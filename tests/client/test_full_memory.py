@@ -66,6 +66,18 @@ async def test_growth_is_refused_until_memory_is_free(virtual_cluster, mq: corgi
     await GROWING[request_](mq)
 
 
+async def test_full_node_frees_expired_deduplication_ids(virtual_cluster, mq: corgi.Corgi) -> None:
+    await mq.topics.create("t", partitions=1)
+    await mq.publish("t", b"x", dedup_id="kept", dedup_for="1h")
+    await asyncio.gather(*[mq.publish("t", b"x", dedup_id=str(number), dedup_for="1s") for number in range(1_500)])
+    before = sizes_of(virtual_cluster)["dedup_ids"]
+    await use_memory(virtual_cluster, 1, 95)
+    await asyncio.sleep(170)
+    assert sizes_of(virtual_cluster)["dedup_ids"] < before / 10
+    await use_memory(virtual_cluster, 1, 50)
+    assert (await mq.publish("t", b"x", dedup_id="kept")).duplicate
+
+
 @three_nodes
 @pytest.mark.parametrize("full", [1, 2, 3])
 async def test_any_full_replica_delays_publishing(virtual_cluster, mq: corgi.Corgi, full: int) -> None:

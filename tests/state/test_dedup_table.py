@@ -8,7 +8,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_STEP_MS, REMEMBERED_MS
-from corgi.core.state.dedup import BatchEntry, DedupEntry, DedupIds, commit_key, portable_key
+from corgi.core.state.dedup import BatchEntry, DedupEntry, DedupIds, Published, commit_key, portable_key
 
 
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
@@ -30,6 +30,26 @@ def test_new_claims_free_expired_ones_in_the_same_way_on_a_restored_copy() -> No
         with pytest.raises(CorgiError, match="duplicate"):
             claim(table, 9, 2 * REMEMBERED_MS)
     assert ids.freeze() == restored.freeze()
+
+
+def test_sweeps_free_most_expired_ids_and_ended_names() -> None:
+    def has_ended(_topic: int, _partition: int, job: Published) -> bool:
+        return job.offset >= 10
+
+    ids = DedupIds()
+    names = [portable_key(7, 0, number.to_bytes(16)) for number in range(4_000)]
+    for number in range(12_000):
+        claim(ids, number, 0, 10 * REMEMBERED_MS if number < 10 else 1_000)
+    assert not ids.needs_sweep(REMEMBERED_MS, has_ended)  # retries are still recognised
+    for offset, name in enumerate(names):
+        ids.put_name(name, Published(bytes(12), -1, offset, -1))
+    for now_ms in (2 * REMEMBERED_MS, 4 * REMEMBERED_MS):
+        for _ in range(30):
+            if ids.needs_sweep(now_ms, has_ended):
+                ids.sweep(now_ms, levels.NEWEST, has_ended)
+        assert not ids.needs_sweep(now_ms, has_ended)
+    assert len(ids) < 1_500
+    assert all(ids.holder(number.to_bytes(16), now_ms) and ids.name_holder(names[number]) for number in range(10))
 
 
 @pytest.mark.parametrize(("level", "remembered"), [(3, False), (4, True)])

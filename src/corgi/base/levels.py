@@ -138,6 +138,7 @@ CHECKED_TOMBSTONES = Level(11)  # compaction keeps a tombstone while another par
 RELAYED_READS = Level(11)  # a node reads a Paxos group that it does not host, for a Kafka client
 GATHERED_ENTRIES = Level(11)  # concurrent publishes share a batch, and a command can have several entries
 KEY_LIMITS = Level(11)  # a key can have limits of its own
+SWEEPING_TICKS = Level(11)  # a tick can free expired deduplication IDs
 STARTED_GROUPS = Level(11)  # nodes query which consumer groups have started a topic
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

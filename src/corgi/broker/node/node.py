@@ -212,7 +212,7 @@ class Node(NodeContext):
         self.timekeeper.on_moved = services.release.wake
         services.users.declarations = self.requests.declarations
         services.users.dispatch = self.requests.received
-        ticks = Ticks(self, self.submit, services.transactions.has_pending)
+        ticks = Ticks(self, self.submit, services.transactions.has_pending, self.elapsed_ms)
         self.maintenance = Maintenance(
             self,
             self.values,

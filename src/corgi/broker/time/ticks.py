@@ -2,17 +2,23 @@
 
 A running replica measures the time since the last value itself. After all replicas have restarted, only the time in the
 log is left, so the interval between ticks limits how much a restart adds to a duration, besides the outage.
+
+A tick also frees expired deduplication IDs when no publishes do that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
+from corgi.core.state.dedup import SWEEP
 from corgi.core.state.machine import Machine
+from corgi.core.state.unique_names import has_ended
 
 TICK_S = 5.0  # while a lease, a backoff, a deduplication window or a transaction is pending
 SLOW_TICK_S = 600.0  # otherwise; for the expiry of producers and tombstones, which takes days
@@ -24,11 +30,17 @@ class Ticks:
     """``has_transactions`` returns whether a group stores an unfinished transaction or a prepared message."""
 
     def __init__(
-        self, ctx: NodeContext, submit: Callable[..., None], has_transactions: Callable[[GroupId], bool]
+        self,
+        ctx: NodeContext,
+        submit: Callable[..., None],
+        has_transactions: Callable[[GroupId], bool],
+        elapsed_ms: Callable[[GroupId], int],
     ) -> None:
         self._ctx = ctx
         self._submit = submit
         self._has_transactions = has_transactions
+        self._elapsed_ms = elapsed_ms
+        self._sweeping: list[GroupId] = []
         self._watch = ctx.changes.watch()
         self._check_at = 0.0
         self._slow_check_at = 0.0
@@ -40,9 +52,13 @@ class Ticks:
         self._check_at = now + CHECK_S
         if now >= self._slow_check_at:
             self._slow_check_at = now + SLOW_CHECK_S
+            self._sweeping = [group.id for group in self._ctx.groups]
             for group in self._ctx.groups:
                 if self._idle_s(group, now) >= SLOW_TICK_S - SLOW_CHECK_S and group.replica.leading:
                     self._tick(group, now)
+        self._sweeping = [number for number in self._sweeping if self._needs_sweep(self._ctx.groups[number])]
+        for number in self._sweeping:
+            self._tick(self._ctx.groups[number], now, SWEEP)
         for group in self._watch.select(lambda group: self._may_need_tick(group, now)):
             if self._idle_s(group, now) >= TICK_S:
                 self._tick(group, now)
@@ -54,9 +70,14 @@ class Ticks:
         """Return False once the group needs only slow ticks. A busy group is not searched for deadlines."""
         return group.replica.leading and (self._idle_s(group, now) < TICK_S or self._is_pending(group.machine))
 
-    def _tick(self, group: Group, now: float) -> None:
+    def _needs_sweep(self, group: Group) -> bool:
+        if not group.replica.leading or (machine := group.machine).level < levels.SWEEPING_TICKS:
+            return False
+        return machine.dedup_ids.needs_sweep(self._elapsed_ms(group.id), partial(has_ended, machine))
+
+    def _tick(self, group: Group, now: float, body: bytes = b"") -> None:
         self._tried_at[group.id] = now
-        self._submit(group.id, CommandKind.TICK, b"", lambda _outcome: None, timeout_s=TICK_S)
+        self._submit(group.id, CommandKind.TICK, body, lambda _outcome: None, timeout_s=TICK_S)
 
     def _is_pending(self, machine: Machine) -> bool:
         now_ms = machine.elapsed_ms

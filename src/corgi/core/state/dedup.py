@@ -5,6 +5,7 @@ Each entry carries a token chosen by the client for one call, so a retry after a
 
 Every entry also frees the expired entries of one bucket, which keeps the table within a few percent of its live size.
 Of the entries that share a command, only one in ENTRIES_PER_SWEEP does, unless the table is nearly full.
+From feature level 11, ticks free the rest once publishes have stopped, as they do on a node whose memory is full.
 
 From feature level 5, an application's ID is stored under a **portable** key: its topic, its partition, and a digest
 that is the same in every cluster. A standby can copy such an entry. Earlier entries count until they expire.
@@ -43,6 +44,10 @@ TOKEN_BYTES = 12
 SWEEPS_WHEN_FULL = 64  # buckets
 SWEEPS_PER_NAME_SWEEP = 8  # which costs more, as it checks the job of each name in its bucket
 ENTRIES_PER_SWEEP = 4
+SWEEP = b"s"  # the body of a TICK that sweeps the table (level 11)
+SWEEPS_PER_TICK = 64  # buckets
+SWEPT_FROM = 1_000  # entries; a smaller table is not worth a tick
+STALE_SHARE = 1 / 8  # of the entries, from which ticks sweep; steady publishes leave less
 SAMPLED_BUCKETS = 8  # from which the number of held names is estimated
 
 _TIME_BYTES = 6
@@ -320,6 +325,31 @@ class DedupIds:
             if len(self._table) < IDS_MAX + reserve:
                 return
         raise _table_full()
+
+    def needs_sweep(self, elapsed_ms: int, has_ended: HasEnded) -> bool:
+        """Return whether a sample of the table has many expired entries, or names of jobs that have ended."""
+        if len(self._table) < SWEPT_FROM:
+            return False
+        forgotten = _time(elapsed_ms - remembered_ms(NEWEST) + self._ahead_ms)
+
+        def is_stale(record: bytes) -> bool:
+            if record <= _WINDOWS_END:
+                return record < forgotten
+            topic, partition, _ = _PORTABLE.unpack_from(record, _HEAD.size)
+            return has_ended(topic, partition, _named_job(record))
+
+        sample = list(self._table.spread_sample(2 * SAMPLED_BUCKETS))
+        return sum(map(is_stale, sample)) > STALE_SHARE * len(sample)
+
+    def sweep(self, elapsed_ms: int, level: Level, has_ended: HasEnded) -> None:
+        """Free the expired entries of the next buckets, and let the names of their ended jobs expire."""
+        forgotten = _time(elapsed_ms - remembered_ms(level) + self._ahead_ms)
+        for _ in range(SWEEPS_PER_TICK):
+            number = self._next_bucket % self._table.width()  # a larger one would jump whenever the table shrinks
+            self._sweep_names(number, elapsed_ms, has_ended)
+            self._table.trim_bucket(ID_BYTES, number, forgotten)
+            self._table.trim_bucket(_PORTABLE.size, number, forgotten)
+            self._next_bucket = number + 1
 
     def set_time_back(self, by_ms: int) -> None:
         """Keep the remaining time of every window when log time is corrected."""

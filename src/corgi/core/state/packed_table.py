@@ -153,6 +153,16 @@ class PackedTable:
         records = _split(b"".join(one.buckets[:buckets]), self._head_bytes + id_bytes)
         return [record[self._head_bytes :] for record in records], one.count
 
+    def width(self) -> int:
+        """Return the highest number of buckets for one length of id, which is at least 1."""
+        return max([len(one.buckets) for one in self._by_length.values()], default=1)
+
+    def spread_sample(self, buckets: int) -> Iterator[bytes]:
+        """Yield the records of about this many evenly spaced buckets, and of fewer for the rarer lengths of id."""
+        for id_bytes, one in self._by_length.items():
+            for bucket in one.buckets[:: max(1, self.width() // buckets)]:
+                yield from _split(bucket, self._head_bytes + id_bytes)
+
     def freeze(self) -> FrozenTable:
         """Return the current contents. This copies one reference per bucket."""
         return FrozenTable(self._head_bytes, {length: one.buckets[:] for length, one in self._by_length.items()})

@@ -8,6 +8,7 @@ are identical on every replica.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from corgi.base import errors, levels, mirrors
 from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
@@ -41,6 +42,7 @@ from corgi.core.state.commands import (
 from corgi.core.state.compaction import note_unchecked, restart_incomplete
 from corgi.core.state.cursors import CursorKey
 from corgi.core.state.data_records import DataRecordKind, stage_records
+from corgi.core.state.dedup import SWEEP
 from corgi.core.state.group_state import GroupState
 from corgi.core.state.group_uses import check_subscriber
 from corgi.core.state.index import MirrorState, PartitionLog
@@ -50,7 +52,7 @@ from corgi.core.state.reclaim import apply_trim_settled
 from corgi.core.state.reset_steps import promised_partition
 from corgi.core.state.settlement_records import SettledKey
 from corgi.core.state.transaction_rules import apply_open
-from corgi.core.state.unique_names import follow_fired
+from corgi.core.state.unique_names import follow_fired, has_ended
 
 UNSUPPORTED = errors.BY_CODE["unsupported-version"].number
 MALFORMED = errors.INVALID_ARGUMENT
@@ -284,7 +286,14 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _nothing(_state: GroupState, _body: Buffer) -> Verdict:
-    """Do nothing. TICK records the time through its enclosing value, and BARRIER exists only to be waited for."""
+    """Do nothing. BARRIER exists only to be waited for."""
+    return _DONE
+
+
+def _tick(state: GroupState, body: Buffer) -> Verdict:
+    """Sweep the deduplication IDs if the body asks for that. The enclosing value records the time."""
+    if state.level >= levels.SWEEPING_TICKS and body == SWEEP:
+        state.dedup_ids.sweep(state.elapsed_ms, state.level, partial(has_ended, state))
     return _DONE
 
 
@@ -507,7 +516,7 @@ def _resume(state: GroupState, _: Buffer) -> Verdict:
 
 _RULES: dict[int, Callable[[GroupState, Buffer], Verdict]] = {
     CommandKind.EPOCH: _epoch,
-    CommandKind.TICK: _nothing,
+    CommandKind.TICK: _tick,
     CommandKind.PARTITION_OPEN: _open,
     CommandKind.PARTITION_CLOSE: _close,
     CommandKind.PRODUCERS_EXPIRED: _producers_expired,

@@ -2,7 +2,7 @@
 
 A name is a portable entry of the deduplication table that never expires, so snapshots, backups and standbys carry it.
 The entry names its job: a timer, and from the command that fires it, an offset. No ending has to free the name, because
-the entry counts only while that job is unfinished. Later entries sweep out the names of jobs that have ended.
+the entry counts only while that job is unfinished. Later entries and ticks sweep out the names of jobs that have ended.
 
 Invariant: a job that has ended never holds its name again, even if a reset reopens it.
 """
