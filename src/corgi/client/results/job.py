@@ -38,7 +38,7 @@ _ENDINGS = {
     "skipped": "was skipped",
     "filtered": "was filtered out",
     "no_result": "was acknowledged without a result, by a consumer that stores none",
-    "deleted": "was deleted with its topic",
+    "deleted": "was deleted with its topic, or is missing from a restored backup",
     "not_found": "was not found",
     "result_expired": "has ended, but its outcome is no longer stored",
 }
