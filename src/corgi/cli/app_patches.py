@@ -1,7 +1,8 @@
 """Which open flows need the old path of a patch, according to the records of their function's steps.
 
 A flow that has passed a patch's place stores that only in its next attempt. So a flow without a decision may need the
-old path too, unless it has begun after the first flow met the patch.
+old path too, however young it is: in a rolling deploy, a worker of the older code may have begun it. Only the operator
+knows when the last of those stopped.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import inspect
 import textwrap
 from collections.abc import Callable
 from itertools import batched
-from math import inf
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
@@ -29,21 +29,25 @@ _CAN_RUN = (UNFINISHED - {"unknown"}) | {"dead"}
 
 
 class Patch(NamedTuple):
-    """``old`` flows take its old path, and ``undecided`` ones may. ``in_code``: the function's own source has it."""
+    """``old`` flows take its old path, and ``undecided`` ones may. ``in_code``: the function's own source has it.
+
+    ``undecided_since_ms`` is when the oldest undecided flow began.
+    """
 
     topic: str
     name: str
     old: int
     undecided: int
+    undecided_since_ms: int | None
     in_code: bool
 
 
 class _Stored(NamedTuple):
-    """``decisions`` has the PATCH entries by their keys, and ``first_ms`` when each patch was first met."""
+    """``decisions`` has the PATCH entries by their keys, and ``met_ms`` when each patch was last met."""
 
     flows: dict[bytes, tuple[int, Head]]
     decisions: dict[bytes, Entry]
-    first_ms: dict[str, int]
+    met_ms: dict[str, int]
 
 
 async def patches_of(mq: Corgi, app: App) -> list[Patch]:
@@ -57,10 +61,12 @@ async def patches_of(mq: Corgi, app: App) -> list[Patch]:
             if error.code != "unknown-topic" and (named or error.code != "permission-denied"):
                 raise
             stored = _Stored({}, {}, {})
-        for name in sorted(named | stored.first_ms.keys()):
-            old, undecided = [await _count_open(mq, function.topic, flows) for flows in _candidates(stored, name)]
-            if old or undecided or name in named:
-                found.append(Patch(function.topic, name, old, undecided, name in named))
+        for name in sorted(named | stored.met_ms.keys()):
+            old, undecided = [await _open_among(mq, function.topic, flows) for flows in _candidates(stored, name)]
+            since_ms = min([stored.flows[token][1].born_ms for token in undecided], default=None)
+            # The cluster also remembers the patches that the code has dropped long ago.
+            if name in named or old or (since_ms is not None and since_ms <= stored.met_ms[name]):
+                found.append(Patch(function.topic, name, len(old), len(undecided), since_ms, name in named))
     return found
 
 
@@ -85,8 +91,9 @@ async def _read(mq: Corgi, topic: str) -> _Stored:
         if not records.is_head_key(key):
             if (entry := records.decoded(records.ENTRY, message.value)) and entry.kind == EntryKind.PATCH:
                 stored.decisions[key] = entry
+                stored.met_ms[entry.name] = max(entry.time_ms, stored.met_ms.get(entry.name, 0))
         elif (head := records.decoded(records.HEAD, message.value)) and head.patch:
-            stored.first_ms[head.patch] = min(head.born_ms, stored.first_ms.get(head.patch, head.born_ms))
+            stored.met_ms[head.patch] = max(head.born_ms, stored.met_ms.get(head.patch, 0))
         elif head is not None and head.count > head.values:
             stored.flows[key] = message.partition, head
     return stored
@@ -104,16 +111,16 @@ def _candidates(stored: _Stored, name: str) -> tuple[list[tuple[int, JobQuery]],
         job = partition, JobQuery(token, head.offset)
         if is_new.get(token) is False:
             old.append(job)
-        elif token not in is_new and head.born_ms <= stored.first_ms.get(name, inf) and head.offset >= 0:
+        elif token not in is_new and head.offset >= 0:
             undecided.append(job)
     return old, undecided
 
 
-async def _count_open(mq: Corgi, topic: str, jobs: list[tuple[int, JobQuery]]) -> int:
-    """Return how many of these jobs are unfinished, or can be retried."""
-    count = 0
+async def _open_among(mq: Corgi, topic: str, jobs: list[tuple[int, JobQuery]]) -> list[bytes]:
+    """Return the tokens of the jobs that are unfinished, or can be retried."""
+    tokens: list[bytes] = []
     for partition in {partition for partition, _ in jobs}:
         for some in batched([job for at, job in jobs if at == partition], JOBS_MAX, strict=False):
             reply = await ask_about(mq._shell, topic, partition, some, 0, values=False)
-            count += sum([report.state in _CAN_RUN for report in reply.reports])
-    return count
+            tokens += [some[report.index].token for report in reply.reports if report.state in _CAN_RUN]
+    return tokens

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from cyclopts import App
@@ -41,7 +42,7 @@ def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption =
     Example: corgi app check shop.jobs:app
 
     JSON: {"differences": [{"topic", "subject", "state", "stored", "declared", "command"}], "patches": [{"topic",
-    "name", "old", "undecided", "in_code"}]}
+    "name", "old", "undecided", "undecided_since_ms", "in_code"}]}
 
     Parameters
     ----------
@@ -55,6 +56,9 @@ def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption =
     _print(differences)
     for one in patches:
         needed = f"keep its old path; open flows that take it: {one.old}, that may: {one.undecided}"
+        if one.undecided_since_ms is not None:
+            began = datetime.fromtimestamp(one.undecided_since_ms // 1000, UTC).isoformat()
+            needed += f" (none of those, if the last worker without the patch had stopped by {began})"
         verdict = needed if one.old or one.undecided else "no open flow needs its old path"
         say(f"the patch {one.name!r} of {one.topic}: {verdict}")
     return Exit.OK

@@ -190,16 +190,44 @@ async def test_patch_is_taken_by_the_flows_that_have_not_passed_it(virtual_clust
         await before.send("first", 1)
         await asyncio.sleep(1)
         await until_state(await onboard.submit(), "waiting")
-        assert await needs() == [("welcome", 0, 1)]
+        assert await needs() == [("welcome", 0, 2)]
         await passed.send("second", 1)
         await asyncio.sleep(0.5)
-        assert await needs() == [("welcome", 1, 0)]
+        assert await needs() == [("welcome", 1, 1)]
         for job, is_new in ((passed, False), (before, True), (await onboard.submit(), True)):
             await job.send("first", 1)
             await job.send("second", 1)
             assert await job.result() == [is_new, is_new]
             assert (await steps_of(job))["welcome"] == ("new" if is_new else "old")
-        assert await needs() == [("welcome", 0, 0)]
+        assert await needs() == [("welcome", 0, 1)]
+
+
+async def test_check_counts_a_flow_that_an_old_worker_has_begun_after_the_patch_was_met(virtual_cluster):
+    old, new = app_of(virtual_cluster), app_of(virtual_cluster)
+
+    @old.job("onboard")
+    async def before(job: corgi.Context) -> bool:
+        await job.wait_for("signed", int, timeout=None)
+        return False
+
+    @new.job("onboard")
+    async def after(job: corgi.Context) -> bool:
+        is_new = await job.patched("welcome")
+        await job.wait_for("signed", int, timeout=None)
+        return is_new
+
+    async with working(new):
+        await until_state(await after.submit(), "waiting")
+    await asyncio.sleep(1)
+    async with working(old):
+        await until_state(late := await before.submit(), "waiting")
+    [patch] = await patches_of(await new.client(), new)
+    assert (patch.old, patch.undecided, patch.undecided_since_ms is None) == (0, 1, False)
+    async with working(new):
+        await late.send("signed", 1)
+        assert await late.result() is False
+    [patch] = await patches_of(await new.client(), new)
+    assert (patch.old, patch.undecided, patch.undecided_since_ms) == (0, 0, None)
 
 
 async def test_new_patch_keeps_the_winner_of_two_branches(virtual_cluster):
