@@ -135,6 +135,51 @@ async def test_attempts_that_time_out_are_undone(virtual_cluster, ledger, attemp
     assert ledger == ["do a", *["begin b"] * attempts, "undo b", "undo a"]
 
 
+@pytest.mark.parametrize("noticed_by", ["delivery", "caller", "caller of an earlier leader"])
+@pytest.mark.virtual_cluster(nodes=3, groups=3)
+async def test_flow_is_undone_before_it_expires(virtual_cluster, ledger, noticed_by):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def book(what: str, job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            await saga.step("a", ledger.do, what, undo=ledger.undo)
+            await job.sleep("pause", "20s")
+            await saga.step("b", ledger.do, "more", undo=ledger.undo)
+
+    async with working(app):
+        await until_state(job := await book.submit("a", key="ada", expires="10s"), "waiting")
+        if noticed_by == "delivery":
+            await asyncio.sleep(25)
+            assert ledger == ["do a", "undo a"]
+    if noticed_by != "delivery":
+        with pytest.raises(corgi.CorgiError, match="timeout"):
+            await job.result(timeout="15s")
+        assert (await job.status()).state == "undoing"
+    if noticed_by == "caller of an earlier leader":
+        virtual_cluster.nodes.kill((await (await app.client()).topics.describe(book.topic)).partitions[0].leader)
+    async with working(app):
+        assert (await failure_of(job)).state == "expired"
+        await (await book.submit("next", key="ada")).result(timeout="40s")
+    assert ledger == ["do a", "undo a", "do next", "do more"]
+
+
+async def test_request_that_times_out_is_undone(virtual_cluster, ledger):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def book(job: corgi.Context) -> None:
+        async with job.saga() as saga:
+            await saga.step("a", ledger.do, "a", undo=ledger.undo)
+            await job.wait_for("never", str, timeout=None)
+
+    async with working(app):
+        with pytest.raises(corgi.CorgiError):
+            await book.request(timeout="5s")
+        await asyncio.sleep(10)
+    assert ledger == ["do a", "undo a"]
+
+
 @pytest.mark.parametrize("how", ["job", "operator", "parent", "batch"])
 @pytest.mark.parametrize("has_worker", [False, True])
 @pytest.mark.virtual_cluster(nodes=3, groups=3)

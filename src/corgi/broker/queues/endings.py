@@ -8,7 +8,7 @@
 4. The end notices are written.
 5. One command settles the jobs and stores their endings in the results topic, unless the group was reset meanwhile.
 
-A cancelled job with an open saga ends only after it has undone that (``flows/sagas``).
+A cancelled or expired job with an open saga ends only after it has undone that (``flows/sagas``).
 
 Retention cannot wait for a worker, so it skips to the settlement (``end_deleted``), as a reset does.
 
@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from enum import Flag, auto
-from itertools import chain, islice, starmap
+from itertools import chain, filterfalse, islice, starmap
 from typing import NamedTuple, Protocol
 
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, CONSUMER_FENCED, CorgiError, error_from_number
@@ -45,6 +45,7 @@ from corgi.core.state.settlement_records import SettledKey, Settlement
 SPANS_MAX = 5_000  # ranges in one portion; each job in flight splits a range
 NOTICED_MAX = 5_000  # jobs in one portion, if they have to be read
 _OF_OPERATORS = (Cause.CANCELLATION, Cause.PURGE)
+BY_EXPIRY = "its expiry time"  # in place of the client that has cancelled a saga
 
 Record = tuple[int, bytes]
 
@@ -74,7 +75,7 @@ class Order(NamedTuple):
         takes: The jobs that end although a consumer holds them.
         ends_leases: The timed leases of those jobs end too.
         is_bulk: It concerns so many jobs that the dispatcher scans its queues again.
-        is_withheld: The caller withholds the jobs. Those of an expiry time or of a limit's range always are.
+        is_withheld: The caller withholds the jobs. Those of a limit's range always are.
         letter: The jobs become dead letters with this error.
         tokens: The jobs' tokens, if the caller has read them.
         answer: Returns the records by which repeated requests for the given jobs are recognised. One command then
@@ -137,14 +138,17 @@ class Endings:
         Raises CorgiError, after which some of the jobs may have ended.
         """
         has_flows = consumers.name == consumers.part.log.settings.results_group
-        if order.cause != Cause.CANCELLATION or not has_flows or isinstance(jobs, range):
+        if order.cause not in (Cause.CANCELLATION, Cause.EXPIRY) or not has_flows or isinstance(jobs, range):
             return await self._end(consumers, jobs, order)
         consumers.require_reports()
+        by = BY_EXPIRY if order.cause == Cause.EXPIRY else order.by
         with self._withholding(consumers, jobs, order):
-            async with self.sparing(consumers.part, set(self._open_among(consumers, jobs)), order.by) as spared:
+            async with self.sparing(consumers.part, set(self._open_among(consumers, jobs)), by) as spared:
                 ended = await self._end(consumers, jobs - spared, order._replace(is_withheld=True))
         if not spared:
             return ended
+        if order.cause == Cause.EXPIRY:
+            consumers.undoing = {*filterfalse(consumers.dispatch.is_gone, consumers.undoing), *spared}
         stage = ended.stage._replace(started=True)
         return ended._replace(waiting=ended.waiting + len(spared), stage=stage, jobs=[*ended.jobs, *sorted(spared)])
 
@@ -164,6 +168,8 @@ class Endings:
                 first = await self._end_jobs(ending, sorted([*held, *waiting]) if order.answer else held)
                 if order.cause == Cause.CANCELLATION and order.takes:
                     first += await self._stop_running(ending, jobs, first)
+                elif order.cause == Cause.EXPIRY and first:  # it has undone a saga, and is about to be postponed
+                    await self.stop_workers(consumers, first)
                 if isinstance(jobs, range):
                     count, more = await self._end_portion(ending, jobs)
                 else:
@@ -193,7 +199,7 @@ class Endings:
     def _withholding(
         consumers: GroupConsumers, jobs: range | set[Offset], order: Order
     ) -> AbstractContextManager[None]:
-        if order.is_withheld or order.cause == Cause.EXPIRY:
+        if order.is_withheld:
             return nullcontext()
         if isinstance(jobs, range):
             return purging(consumers) if order.cause in _OF_OPERATORS else nullcontext()

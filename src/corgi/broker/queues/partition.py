@@ -94,6 +94,7 @@ class GroupConsumers:
         idle: Consumers that found nothing to take.
         timed: The taker of the messages that have a timed lease.
         awaits_filter: A purge or a cancellation was refused until the filter has been applied.
+        undoing: The expired jobs that are still delivered, because they have to undo a saga.
         reconfigured: Its limits were set under this leader.
         was_scanned: A consumer has looked for messages since ``resting_groups`` last checked.
         freed_after: When it was last used, if ``resting_groups`` has dropped its queues since.
@@ -103,7 +104,7 @@ class GroupConsumers:
     __slots__ = (
         "absent", "absent_from", "awaits_filter", "confirmed", "confirming", "crashes", "dispatch", "freed_after",
         "grace_s", "idle", "leaving", "name", "notified", "part", "pooled", "reconfigured", "scope", "sessions",
-        "shares", "timed", "was_scanned", "workers",
+        "shares", "timed", "undoing", "was_scanned", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -120,6 +121,7 @@ class GroupConsumers:
         self.crashes = CrashHistory()
         self.leaving: set[str] = set()
         self.notified: dict[int, Container[int]] = {}
+        self.undoing: set[Offset] = set()
         self.sessions: Counter[str] = Counter()
         self.pooled = 0
         self.awaits_filter = False

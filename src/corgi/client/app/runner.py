@@ -15,6 +15,7 @@ lazy from corgi.base.declarations import Declaration
 lazy from corgi.client.app.declarations import GROUP, prepare_worker
 lazy from corgi.client.app.function_handler import FunctionHandler
 lazy from corgi.client.app.newer_jobs import NewerJobs
+lazy from corgi.client.consume.delivered import Delivered
 lazy from corgi.client.consume.failures import FailureHandler
 lazy from corgi.client.consume.handlers.lending import LendingRunner
 lazy from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunStatistics
@@ -108,7 +109,12 @@ class AppRun(HandlerRun):
         for topic, function in self._functions.items():
             failures.topic_policies[topic] = replace(function._execution.policy, chance=self._shell.chance)
         self._worker.runner = LendingRunner(self._shell, self._run_options, failures, None, targets)
+        self._worker.runner.must_undo = self._must_undo
         return self._worker.runner
+
+    async def _must_undo(self, job: Delivered[bytes]) -> bool:
+        state = await self._updates.head_of(job) if self._functions[job.topic]._signature.context_name else None
+        return state is not None and bool(state.saga_state)
 
     def _declarations(self) -> Mapping[str, Declaration]:
         return {topic: one._declaration.declaration() for topic, one in self._functions.items()}

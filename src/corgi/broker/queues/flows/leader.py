@@ -16,7 +16,7 @@ from corgi.base.ids import Offset
 from corgi.base.job_results import token_of
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
-from corgi.broker.queues.endings import Endings, Hold, Order
+from corgi.broker.queues.endings import BY_EXPIRY, Endings, Hold, Order
 from corgi.broker.queues.flows.edits import BY_PARENT
 from corgi.broker.queues.flows.journals import ROUND_WEIGHT, Journals, Round
 from corgi.broker.queues.flows.name_holders import NameHolders
@@ -223,6 +223,7 @@ class FlowLeader:
             for by, offsets in orders.items():
                 consumers = tools.led.consumers_of(part, part.log.settings.results_group, requested=False)
                 consumers.require_holders()
-                await tools.endings.end(consumers, offsets, Order(Cause.CANCELLATION, by, Hold.ANY))
+                order = Order(Cause.EXPIRY) if by == BY_EXPIRY else Order(Cause.CANCELLATION, by)
+                await tools.endings.end(consumers, offsets, order._replace(takes=Hold.ANY))
         for token in jobs:
             cancelling.pop(token, None)

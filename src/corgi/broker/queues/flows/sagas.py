@@ -1,4 +1,5 @@
 """Cancelling a job whose saga is open: it is told to undo its actions, and its leader cancels it afterwards.
+An expiry does the same.
 
 Invariant: a cancellation never settles a job with an open saga. It first keeps its jobs from opening one, and then
 looks at the heads after all earlier changes.

@@ -255,6 +255,7 @@ class JobOutcomes(Service):
             waiting = [at for at in overdue if dispatch.in_flight.taker_of(at) is None and not dispatch.is_gone(at)]
             examined_end = work.examined_end()  # the filter comes first, as it does for a delivery
             waiting = [at for at in waiting if at < examined_end and at not in dispatch.withheld.settling]
+            waiting = [at for at in waiting if at not in work.undoing]
             if waiting and not (work.absent or dispatch.blocked or part.log.settings.is_frozen):
                 work.expire(waiting)
         waits_s = [(job.expires_ms - now_ms) / 1000 if job.expires_ms > now_ms else EXPIRY_S for job in jobs]

@@ -41,7 +41,8 @@ class Expiry:
             self._host.driver.spawn(self._expire(work, work.dispatch.expired.offsets[:COMMAND_MESSAGES_MAX]))
 
     async def _expire(self, work: GroupConsumers, offsets: Sequence[Offset]) -> None:
-        order = Order(Cause.EXPIRY, letter=REASON if work.part.log.settings.queue_dead_letters else b"")
+        letter = REASON if work.part.log.settings.queue_dead_letters else b""
+        order = Order(Cause.EXPIRY, is_withheld=True, letter=letter)
         error = await error_number_of(self._endings.end(work, set(offsets), order))
         if error and not work.part.ended:
             self._failed.append(work)

@@ -161,7 +161,8 @@ class _Reader:
             self._at.dispatch.returns.discard(unwanted)
             self.expired_bytes += batch.size
             offsets = [offset for offset in offsets if offset not in unwanted]
-        if expired := batch.expired(offsets, host.timekeeper.confirmed_ms()):
+        overdue = batch.expired(offsets, host.timekeeper.confirmed_ms())
+        if expired := [offset for offset in overdue if offset not in self._at.undoing]:
             self._at.expire(expired)
             self.expired_bytes += batch.size
         return list(filter(self._at.dispatch.in_flight.taker_of, offsets)) if self.expired_bytes else offsets

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from corgi.base import job_results
@@ -31,6 +31,8 @@ _NOT_STARTED = object()  # the return value of a request whose caller has stoppe
 
 class ResultRunner(HandlerRunner):
     """``targets`` maps topics to their results topics. Without a ``codec``, a result is bytes, text or None."""
+
+    must_undo: Callable[[Delivered[Any]], Awaitable[bool]] | None = None  # whether an expired request has an open saga
 
     def __init__(
         self,
@@ -66,9 +68,15 @@ class ResultRunner(HandlerRunner):
         """Skip a request that has expired while it was prefetched."""
         expires_ms = expiry_of(copy.headers) if copy.header(job_results.REQUEST) else None
         if expires_ms is not None and expires_ms <= self._shell.wall() * 1000:
-            return _skip()
+            return self._call_overdue(attempt, copy, results)
         self._hide_token(copy)
         return super()._call(attempt, copy, results)
+
+    async def _call_overdue(self, attempt: Attempt, copy: Any, results: Results | None) -> object:
+        self._hide_token(copy)
+        if self.must_undo is None or not await self.must_undo(copy):
+            return _NOT_STARTED
+        return await super()._call(attempt, copy, results)
 
     def _hide_token(self, copy: Delivered[Any]) -> None:
         copy.headers = hiding_token(copy.headers)
@@ -112,7 +120,3 @@ class ResultRunner(HandlerRunner):
             text = f"the result is a {type(returned).__name__}, not bytes or text"
             raise CorgiError("codec", f"{text}; run the handler with mq.topic(name).returning(type)")
         return as_bytes(returned, "job's result") or b""
-
-
-async def _skip() -> object:
-    return _NOT_STARTED
