@@ -40,7 +40,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import TopicRoute
-from corgi.client.corgi import connect_with_memory, has_password_file, options_of, outlast_refused_password
+from corgi.client.corgi import Connecting, connect_with_memory, has_password_file, options_of, outlast_refused_password
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.flows.replay.checkpoint_rows import CheckpointTable
 from corgi.client.flows.replay.checkpoints import DATABASE_PROVIDERS, Guard, StepDatabase
@@ -94,6 +94,7 @@ __all__ = [
     "CallAbandonedError",
     "Calls",
     "CheckpointTable",
+    "Connecting",
     "Draft",
     "Fate",
     "Guard",

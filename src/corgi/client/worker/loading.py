@@ -59,7 +59,7 @@ def function_of(found: Any, plan: Plan) -> Function:
 async def _run_app(app: App, plan: Plan, mq: Corgi) -> None:
     if app._connection is None:  # other such apps, whose functions its jobs may submit, mean the same cluster
         Link.default = Link.lending(mq)
-    async with outbox.running(app.outbox, is_default_cluster=not (plan.cluster or plan.connection or app._connection)):
+    async with outbox.running(app.outbox, mq if plan.cluster or plan.connection or app._connection else None):
         await app.run(mq, only=plan.only, concurrency=plan.concurrency)
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+from corgi.client.corgi import Connecting, Corgi, options_of
 from corgi.client.worker import logs
 
 PATIENCE_S = 5.0  # after which the jobs start, since not all of them need the database
@@ -17,21 +18,27 @@ RETRY_S = 5.0
 
 
 @asynccontextmanager
-async def running(outbox: Any, *, is_default_cluster: bool) -> AsyncIterator[None]:
-    """Run an outbox during the block, unless it starts by itself, like Django's.
-
-    ``is_default_cluster`` is whether the environment names the worker's cluster.
-    """
+async def running(outbox: Any, mq: Corgi | None) -> AsyncIterator[None]:
+    """Run an outbox during the block. ``mq`` is the worker's client, unless the environment names its cluster."""
     if not hasattr(outbox, "_start_in_worker"):
         yield
         return
-    starting = asyncio.create_task(_start(partial(outbox._start_in_worker, is_default_cluster=is_default_cluster)))
+    like_worker = None if mq is None else Connecting(options_of(mq), mq.endpoint)
+
+    def choose(servers: object, options: Mapping[str, Any]) -> object:
+        """A relay without a cluster of its own must not send to another one than the worker's."""
+        if mq is None or servers is not None or options.get("profile") is not None:
+            return servers
+        return mq.servers if options else like_worker
+
+    starting = asyncio.create_task(_start(partial(outbox._start_in_worker, choose)))
     try:
         await asyncio.wait([starting], timeout=PATIENCE_S)
         yield
     finally:
         starting.cancel()
-        await _call(outbox.close)
+        if hasattr(outbox, "close"):  # Django's relay ends with the process
+            await _call(outbox.close)
 
 
 async def _start(start: Callable[[], Any]) -> None:

@@ -34,6 +34,7 @@ from corgi.contrib.jobs import (
     ensure_task_queue,
     queue_topic,
 )
+from corgi.contrib.jobs.connection import ChooseCluster
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.results import expiry_headers
 from corgi.contrib.jobs.workers import (
@@ -107,14 +108,17 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         self.stored_outbox: StoredOutbox | None = None
         if self.settings["STORED_OUTBOX"]:
             self.stored_outbox = StoredOutbox(
-                self.client, database, producer, self._results, relays=self.settings["RELAY"]
+                self._client_of, database, producer, self._results, relays=self.settings["RELAY"]
             )
         for option, app in (("OUTBOX", APP), ("STORED_OUTBOX", STORED_APP)):
             if self.settings[option] and app not in settings.INSTALLED_APPS and not apps.is_installed(app):
                 raise ImproperlyConfigured(f"TASKS[{alias!r}] has {option}: add {app!r} to INSTALLED_APPS, and migrate")
 
     def client(self) -> ProcessClient:
-        return client_for(self.settings["URL"], **TIMEOUTS | self.settings["CONNECT"])
+        return self._client_of()
+
+    def _client_of(self, choose: ChooseCluster = lambda url, _: url) -> ProcessClient:
+        return client_for(choose(self.settings["URL"], self.settings["CONNECT"]), **TIMEOUTS | self.settings["CONNECT"])
 
     def check(self, **_: Any) -> list[Any]:
         """Warn if the project has a database, and `enqueue` would refuse its transactions."""

@@ -5,16 +5,25 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
-from corgi._internal import LazyClient, has_password_file, may_connect_again, options_of, outlast_refused_password
+from corgi._internal import (
+    Connecting,
+    LazyClient,
+    has_password_file,
+    may_connect_again,
+    options_of,
+    outlast_refused_password,
+)
 from corgi.base.backoff import Backoff
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
+Cluster = str | Connecting | None
+ChooseCluster = Callable[[Cluster, Mapping[str, Any]], Cluster]  # for a `Connection` with these arguments
 RETRY_S = 1.0
 SLOW_RETRY_MAX_S = 16.0  # the pause doubles up to this while the cluster is slow, as opposed to unavailable
 UNLIMITED_S = 365 * 86_400
@@ -37,7 +46,7 @@ class Connection(LazyClient):
     """The client of one event loop. In a new event loop, it connects again.
 
     Args:
-        url: The `servers` of `corgi.connect`, or None for the cluster that the environment names.
+        url: The `servers` of `corgi.connect`, its result, or None for the cluster that the environment names.
         options: The other arguments of `corgi.connect`.
 
     Attributes:
@@ -45,8 +54,8 @@ class Connection(LazyClient):
             password file, even the first one, as in a worker's child process. Otherwise it is an error.
     """
 
-    def __init__(self, url: str | None, options: dict[str, Any]) -> None:
-        connecting = connect(url, **options)
+    def __init__(self, url: Cluster, options: dict[str, Any]) -> None:
+        connecting = url if isinstance(url, Connecting) else connect(url, **options)
         super().__init__(connecting)
         self.options = options
         self.client_options = options_of(connecting)

@@ -27,7 +27,7 @@ from corgi._internal import (
     green,
     limits,
 )
-from corgi.contrib.jobs.connection import Connection
+from corgi.contrib.jobs.connection import Cluster, Connection
 from corgi.contrib.jobs.tokens import hashable_token
 
 logger = logging.getLogger("corgi.jobs")
@@ -39,7 +39,7 @@ _clients: dict[Hashable, ProcessClient] = {}
 _inherited: list[ProcessClient] = []
 
 
-def client_for(url: str | None, **options: Any) -> ProcessClient:
+def client_for(url: Cluster, **options: Any) -> ProcessClient:
     """Return this process's client for a cluster. Call this for each use, because a forked child gets a new one.
 
     Args:
@@ -71,7 +71,7 @@ class ProcessClient:
         shared: State that an adapter keeps per client.
     """
 
-    def __init__(self, url: str | None, options: dict[str, Any]) -> None:
+    def __init__(self, url: Cluster, options: dict[str, Any]) -> None:
         self.green = green.uses_gevent()
         self.shared: dict[Hashable, Any] = {}
         self.connection = Connection(url, options)

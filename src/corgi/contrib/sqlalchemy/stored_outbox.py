@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from corgi import CorgiError
 from corgi._internal import OutboxJobOptions, OutboxValue
 from corgi.contrib.jobs import Connection, ProcessClient
+from corgi.contrib.jobs.connection import ChooseCluster, Cluster
 from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flushed_connection
 from corgi.contrib.sqlalchemy.outbox import OutboxOptions, check_transaction
 from corgi.contrib.sqlalchemy.stored_table import StoredTable
@@ -61,7 +62,7 @@ class StoredOutbox:
             raise CorgiError("invalid-argument", text, hint="under asyncio, use AsyncStoredOutbox")
         self._engine = engine
         self._table = StoredTable(engine, table, producer)
-        self._servers = servers
+        self._servers: Cluster = servers
         self._connect = dict(connect or {})
         self._relays = relay
         self._relay: ThreadedRelay | None = None
@@ -139,9 +140,8 @@ class StoredOutbox:
         with self._begin() as statements:
             return statements.status()
 
-    def _start_in_worker(self, *, is_default_cluster: bool) -> None:
-        """A relay without a cluster of its own must not send to another one than the worker's."""
-        self._relays &= is_default_cluster or self._servers is not None
+    def _start_in_worker(self, choose: ChooseCluster) -> None:
+        self._servers = choose(self._servers, self._connect)
         self.start()
 
     def _send(self, transaction: sa.Connection | Session | scoped_session[Any], value: OutboxValue) -> None:
@@ -243,9 +243,9 @@ class AsyncStoredOutbox:
         """Like `StoredOutbox.status`."""
         return await self._transact(Statements.status)
 
-    async def _start_in_worker(self, *, is_default_cluster: bool) -> None:
-        if not is_default_cluster and self._servers is None:
-            self._cluster = None
+    async def _start_in_worker(self, choose: ChooseCluster) -> None:
+        if (cluster := self._cluster) is not None and self._relay is None:
+            self._cluster = Connection(choose(self._servers, cluster.options), cluster.options)
         await self.start()
 
     async def _send(

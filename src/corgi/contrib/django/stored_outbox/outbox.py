@@ -21,6 +21,7 @@ from corgi import Corgi, CorgiError
 from corgi._internal import OutboxJobOptions, OutboxValue, prepared_messages_of
 from corgi.contrib.django.outbox.search_path import check_relayed, oid_of, unpooled
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
+from corgi.contrib.jobs.connection import ChooseCluster
 from corgi.contrib.jobs.results import EXPIRES_AT
 from corgi.contrib.jobs.topics import creating
 from corgi.contrib.stored_outbox.relay import drain
@@ -35,10 +36,10 @@ class StoredOutbox:
     """The stored outbox of one backend. With ``relays``, a process starts a relay after its first commit."""
 
     def __init__(
-        self, client: Callable[[], ProcessClient], database: str, producer: str, results: ResultStore, *, relays: bool
+        self, client: Callable[..., ProcessClient], database: str, producer: str, results: ResultStore, *, relays: bool
     ) -> None:
         self.producer = producer
-        self._client = client
+        self._client = self._own_client = client
         self._alias = database
         self._results = results
         self._relays = relays
@@ -94,6 +95,10 @@ class StoredOutbox:
                 )
         relay: ThreadedRelay = client.shared[key]
         return relay
+
+    def _start_in_worker(self, choose: ChooseCluster) -> None:
+        self._client = partial(self._own_client, choose)
+        self.relay()
 
     def status(self) -> OutboxStatus:
         """Read the backlog, with the calling thread's connection."""
