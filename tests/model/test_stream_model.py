@@ -187,3 +187,22 @@ def test_rebalance_waits_for_a_heartbeat_after_the_coordinator_has_moved():
         features=["colocated", "small_limits", "three_nodes", "transactions"],
         partitions=3,
     )
+
+
+def test_suspect_that_never_ran_before_runs_alone_after_its_first_crash():
+    StreamRun.check(
+        StartWorker(worker=2, order="none"),
+        StartWorker(worker=3),
+        StartWorker(worker=20),
+        KillWorker(worker=20),
+        Publish(number=40, partitions=(1, 1, 2)),
+        Publish(number=43, keys="cca", partitions=(0, 1, 1), how="commit"),
+        KillWorker(worker=3),
+        Publish(number=46, partitions=(1,)),
+        StartWorker(worker=53, order="none"),
+        Publish(number=54),
+        KillWorker(worker=2),
+        seed=40,
+        features=["slices"],
+        partitions=3,
+    )

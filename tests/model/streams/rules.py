@@ -28,7 +28,8 @@ class Progress(msgspec.Struct):
     attempt: int = 1  # the present or the next one
     due_at: float = 0.0
     may_be_unstored: bool = False  # its owner may have ended before it has committed the last failure
-    deaths: int = 0  # of owners, or of their sessions, while it was running
+    deaths: int = 0  # of owners, or of their sessions, while it was running or a suspect
+    is_suspect: bool = False  # an owner has died while it was incomplete
 
 
 class Group(msgspec.Struct):
@@ -55,7 +56,9 @@ class Group(msgspec.Struct):
         for number in self.incomplete():
             progress = self.progress[number]
             progress.may_be_unstored = True
-            progress.deaths += progress.holder in workers
+            if progress.holder in workers:  # a suspect has been marked, even if it had not started before
+                progress.deaths = max(progress.deaths, progress.is_suspect) + 1
+            progress.is_suspect = True
 
     def leave(self, worker, *, killed):
         if killed:
@@ -141,14 +144,15 @@ class StreamModel(State):
         progress = group.progress[number]
         is_after_reset = attempt == 1 and group.before_reset
         if is_after_reset or (attempt < progress.attempt and progress.may_be_unstored):
-            progress = Progress(attempt=attempt, deaths=progress.deaths)
+            progress = Progress(attempt=attempt, deaths=progress.deaths, is_suspect=progress.is_suspect)
         if attempt > progress.attempt and progress.deaths > ALONE_FROM_DEATHS:  # it has crashed while it ran alone
             progress.attempt += 1
         if attempt != progress.attempt:
             raise Mismatch("a message has the wrong attempt", number, f"{attempt} instead of {progress.attempt}")
         if self.now < progress.due_at - 0.01:
             raise Mismatch("a message starts during its backoff", number)
-        group.progress[number] = Progress(holder=worker, attempt=attempt, deaths=progress.deaths)
+        crashes = {"deaths": progress.deaths, "is_suspect": progress.is_suspect}
+        group.progress[number] = Progress(holder=worker, attempt=attempt, **crashes)
 
     def finish(self, group, number, verdict, wait_s):
         progress = group.progress[number]
