@@ -34,13 +34,13 @@ import corgi
 from corgi.base.limits import MIB
 from corgi.server.local import LocalCluster, LocalOptions
 
-SMALL_CACHES = f"tail_bytes = {MIB}\ntrace_bytes = {MIB}\n"
+SMALL_CACHES = f"tail_bytes = {MIB}\n"
 SAMPLES = "samples.jsonl"
 SUSPICION_MS = 5_000  # other work on the machine must not move the leaders
 DEPLOY_S = 60.0
 STOP_S = 30.0
 KILLED_EVERY = 3  # deploys
-COUNTED_EVERY = 5  # deploys
+COUNTED_EVERY = 3  # deploys
 ROWS = 16
 OWNERS_SHOWN = 12
 

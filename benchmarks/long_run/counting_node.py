@@ -9,6 +9,7 @@ light load, the real limits take days to reach, and until then such a table look
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import gc
 import json
@@ -18,12 +19,13 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
-from functools import partial
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
+from typing import Any
 
 from corgi.__main__ import main
 from corgi.base.limits import KIB, MIB
+from corgi.broker.options import NodeOptions
 from corgi.core.state.index import PartitionLog
 from corgi.lab.sim.limits import shrunk
 from corgi.server import assemble
@@ -32,7 +34,8 @@ COUNT = signal.SIGRTMIN
 SUFFIX = ".objects.jsonl"
 LISTED_BYTES_MIN = 2_000
 SMALL_TABLES = "SMALL_TABLES"
-PRODUCER_IDLE_S = 600.0
+PRODUCER_IDLE_S = 180.0
+TRACE_BYTES = 64 * KIB  # less than the setting allows
 LIMITS = {
     ("core.delivery.limits", "COLD_CACHE_BYTES"): MIB,
     ("core.delivery.limits", "COLD_CACHE_VALUES"): 2_048,
@@ -40,13 +43,14 @@ LIMITS = {
     ("broker.queues.storage.queue_files", "CACHE_BYTES"): MIB,
     ("broker.queues.led_partitions", "OPENED_BYTES"): MIB,
     ("broker.queues.led_partitions", "MEMORY_BYTES"): MIB,
-    ("broker.key_index.memtable", "MEMTABLE_POSTINGS"): 8_192,
-    ("broker.trace.index", "POSTINGS_MAX"): 50_000,
-    ("broker.topics.retention", "SYSTEM_BYTES"): 128 * KIB,
+    ("broker.queues.flows.journals", "CACHED_HEADS"): 256,
+    ("broker.key_index.memtable", "MEMTABLE_POSTINGS"): 2_048,
+    ("broker.trace.index", "POSTINGS_MAX"): 10_000,
+    ("broker.topics.retention", "SYSTEM_BYTES"): 16 * KIB,
     ("broker.topics.compaction", "TIMERS_BYTES_MIN"): 32 * KIB,
     ("core.state.ending_ranges", "ENTRIES_MAX"): 2_048,
-    ("core.state.producer_names", "NAMES_MAX"): 1_000,
-    ("core.state.topics", "DELETED_NAMES_MAX"): 100,
+    ("core.state.producer_names", "NAMES_MAX"): 300,
+    ("core.state.topics", "DELETED_NAMES_MAX"): 30,
 }
 
 
@@ -102,7 +106,9 @@ def count() -> dict[str, object]:
         if isinstance(log, PartitionLog):
             batches[log.topic] += log.count
     frames = [frame for top in sys._current_frames().values() for frame in _stack(top)]
-    sizes = bytes_by_owner([sys.modules, *[frame.f_locals for frame in frames if frame.f_globals is not globals()]])
+    sizes = bytes_by_owner(
+        [sys.modules, *[dict(frame.f_locals) for frame in frames if frame.f_globals is not globals()]]
+    )
     return {
         "time": time.time(),
         "python_blocks": blocks,
@@ -121,7 +127,12 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _count_in_child(*_: object) -> None:
+def _count_soon(*_: object) -> None:
+    """Fork from the event loop. The code that the signal has interrupted may hold a lock that a fork needs."""
+    asyncio.get_running_loop().call_soon_threadsafe(_count_in_child)
+
+
+def _count_in_child() -> None:
     """Count in a grandchild, which nobody has to wait for."""
     if child := os.fork():
         os.waitpid(child, 0)
@@ -140,10 +151,14 @@ def _count_in_child(*_: object) -> None:
         os._exit(0)
 
 
+def small_options(**options: Any) -> NodeOptions:
+    return NodeOptions(**options | {"producer_idle_s": PRODUCER_IDLE_S, "trace_bytes": TRACE_BYTES})
+
+
 if __name__ == "__main__":
-    signal.signal(COUNT, _count_in_child)
+    signal.signal(COUNT, _count_soon)
     is_small = bool(os.environ.get(SMALL_TABLES))
     if is_small:
-        assemble.NodeOptions = partial(assemble.NodeOptions, producer_idle_s=PRODUCER_IDLE_S)
+        assemble.NodeOptions = small_options
     with shrunk(LIMITS if is_small else {}):
         sys.exit(main())

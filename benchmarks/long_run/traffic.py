@@ -20,7 +20,7 @@ from confluent_kafka import Consumer, Producer
 
 import corgi
 
-KEPT_MS = 300_000
+KEPT_MS = 90_000
 VALUE = bytes(200)
 TABLE_KEYS = 1_000
 RETRIED_SHARE = 0.05
@@ -41,8 +41,11 @@ async def charge(cents: int) -> int:
 
 @app.job()
 async def order(cents: int, job: corgi.Context) -> int:
+    await job.step("number", new_name)
     await job.call_all("charge", charge, [cents, cents], return_failures=True)
     await job.sleep("pack", "1s")
+    with contextlib.suppress(TimeoutError):
+        await job.wait_for("approval", bool, timeout="2s")
     return cents
 
 
@@ -88,7 +91,7 @@ class Traffic:
             self.use_kafka: 5,
             self.update_table: 2,
             self.submit_job: 5,
-            self.submit_flow: 0.5,
+            self.submit_flow: 2,
             self.submit_batch: 0.1,
             self.delay_message: 2,
             self.publish_once: 2,
@@ -113,18 +116,21 @@ class Traffic:
         await self.mq.publish("table", VALUE, key=str(random.randrange(TABLE_KEYS)))
 
     async def submit_job(self) -> None:
-        job = await charge.submit(1, key=new_name())
+        job = await charge.submit(1, key=new_name(), unique=new_name())
         with contextlib.suppress(corgi.JobFailed):
             await job.result(timeout="30s")
 
     async def submit_flow(self) -> None:
-        await order.submit(1, key=new_name())
+        job = await order.submit(1, key=new_name(), name=new_name())
+        if random.random() < 0.5:
+            await job.send("approval", True)
 
     async def submit_batch(self) -> None:
         await charge.submit_batch(range(10), then=corgi.Message(topic="audit", value=VALUE))
 
     async def delay_message(self) -> None:
         name = new_name()
+        await self.mq.publish("events", VALUE, delay="5s")
         await self.mq.publish("events", VALUE, delay="5s", timer_id=name)
         if random.random() < 0.5:
             await self.mq.timers.cancel(name, topic="events")
