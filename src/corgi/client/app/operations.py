@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypedDict, TypeVar, TypeVarTuple
 
@@ -15,6 +16,7 @@ from corgi.client.messages import Message
 lazy from corgi.base.flows import Entry
 lazy from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 lazy from corgi.client.flows.replay import calls, checkpoints, tries
+lazy from corgi.client.flows.replay.changed_arguments import unchanged
 lazy from corgi.client.flows.replay.children import Call
 lazy from corgi.client.flows.replay.errors import StepError, as_final
 lazy from corgi.client.flows.replay.flow import Flow
@@ -81,7 +83,12 @@ class Operations(NamedTuple):
         action: Entry | None = None,
     ) -> Any:
         type_, options = _step_arguments(name, work, given)
-        flow, run = self.flow(name), partial(self._run, name, partial(work, *arguments), in_thread)
+
+        async def run() -> Any:
+            with self._unchanged(name, arguments) as own:
+                return await self._run(name, partial(work, *own), in_thread)
+
+        flow = self.flow(name)
         return await (run() if flow is None else tries.step(flow, name, type_, run, options, action))
 
     async def transaction(
@@ -95,7 +102,7 @@ class Operations(NamedTuple):
         in_thread: InThread | None = None,
     ) -> Any:
         type_, options = _step_arguments(name, work, given)
-        database, bound = checkpoints.prepared(name, source, work, arguments, options)
+        database, bound = checkpoints.prepared(name, source, work, partial(self._unchanged, name, arguments), options)
         as_step = partial(self._run, name, in_thread=in_thread)
         if (flow := self.flow(name)) is None or (attempt := self.attempt) is None:
             return await as_step(partial(database.run, bound, checkpoints.Guard()))
@@ -118,6 +125,11 @@ class Operations(NamedTuple):
         if (flow := self.flow(name)) is not None:
             return await calls.call(flow, name, call, raises=raises, action=action)
         return [await function._run_here(job) for job in call.jobs]
+
+    def _unchanged(self, name: str, arguments: tuple[Any, ...]) -> AbstractContextManager[tuple[Any, ...]]:
+        if self.attempt is None:
+            return nullcontext(arguments)
+        return unchanged(name, arguments, is_shared=len(self.attempt.branches.live) > 1)
 
     def _run(self, name: str, work: partial[Any], in_thread: InThread | None) -> Awaitable[Any]:
         if (attempt := self.attempt) is None:

@@ -17,7 +17,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet
@@ -31,7 +31,7 @@ from corgi.client.flows.replay.checkpoint_sweeps import sweep
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow, Operation
 from corgi.client.flows.replay.step_work import InThread
-from corgi.client.flows.replay.transactions import UncommittedError
+from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.tries import NO_OPTIONS, StepOptions, Tries
 from corgi.client.flows.requests import check_size
 from corgi.client.value_types import ValueType
@@ -76,16 +76,23 @@ DATABASE_PROVIDERS: WeakSet[DatabaseProvider] = WeakSet()
 
 
 def prepared(
-    name: str, source: object, work: Callable[..., Any], arguments: tuple[Any, ...], options: StepOptions
+    name: str,
+    source: object,
+    work: Callable[..., Any],
+    arguments: Callable[[], AbstractContextManager[tuple[Any, ...]]],
+    options: StepOptions,
 ) -> tuple[StepDatabase, Callable[[Any], Any]]:
-    """Validate the arguments of ``transaction``. Return its database, and its work as a function of the connection."""
+    """Validate the arguments of ``transaction``. Return its database, and its work as a function of the connection.
+
+    The block of ``arguments`` is inside the transaction, so that its refusal rolls that back.
+    """
     database = _database_of(source)
     if options.timeout is not None:
         text = f"the transaction {name!r} takes no timeout, because it could still commit afterwards"
         raise StepError("invalid-argument", text, hint="set the database's own limit on statements")
 
-    def bound(connection: object) -> Any:
-        returned = work(connection, *arguments)
+    def start(connection: object, *own: object) -> Any:
+        returned = work(connection, *own)
         if inspect.isawaitable(returned) == database.is_async:
             return returned
         if inspect.iscoroutine(returned):
@@ -93,12 +100,20 @@ def prepared(
         hint = "pass a coroutine function with an asyncio engine, and otherwise a plain function"
         raise StepError("invalid-step", f"the work of the transaction {name!r} does not suit its database", hint=hint)
 
-    return database, bound
+    def bound(connection: object) -> Any:
+        with arguments() as own:
+            return start(connection, *own)
+
+    async def bound_async(connection: object) -> Any:
+        with arguments() as own:
+            return await start(connection, *own)
+
+    return database, bound_async if database.is_async else bound
 
 
 def run_directly(name: str, source: object, work: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
     """Commit the work of a plain function that is not running as a job."""
-    database, bound = prepared(name, source, work, arguments, NO_OPTIONS)
+    database, bound = prepared(name, source, work, lambda: nullcontext(arguments), NO_OPTIONS)
     returned = database.run(bound, Guard())
     return asyncio.run(returned) if database.is_async else returned
 
@@ -193,7 +208,7 @@ class _TransactionTries(Tries):
         guard = Guard(lambda table: table.begin(row), finish, lambda table: table.reopen(row))
         try:
             entry = await call.as_step(partial(call.database.run, call.work, guard))
-        except UncommittedError as error:
+        except UnreplayableError as error:
             self._flow.interrupt(error)
             raise asyncio.CancelledError from None
         except Exception as error:  # noqa: BLE001 - the function receives it, unless the commit has succeeded

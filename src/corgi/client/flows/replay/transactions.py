@@ -25,8 +25,8 @@ _WRITE = re.compile(
 )
 
 
-class UncommittedError(StepError):
-    """The function must not catch this: it would take the step for a failed one, and could still commit its writes."""
+class UnreplayableError(StepError):
+    """The function must not catch this: it would take the step for a failed one, although that has had effects."""
 
 
 class Writes:
@@ -140,6 +140,6 @@ def _listen() -> None:
 
 def _refusal(name: str, library: str) -> StepError:
     text = f"the writes of the step {name!r} are still in an open transaction of {library}, so it was not stored"
-    return UncommittedError(
+    return UnreplayableError(
         "invalid-step", text, hint="commit inside the step, or begin the transaction in app.around_step"
     )

@@ -16,7 +16,7 @@ from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow, Operation
 from corgi.client.flows.replay.generated import replayed_value
 from corgi.client.flows.replay.stored_errors import decode_error, encode_error
-from corgi.client.flows.replay.transactions import UncommittedError
+from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.turns import Wait
 from corgi.client.flows.requests import check_size
 from corgi.client.value_types import ValueType
@@ -141,7 +141,7 @@ class Tries:
             returned = await (self._work() if timeout_s is None else self._work_within(timeout_s))
             with as_final:
                 check_size(value := self._type.encode(returned), f"the value of the step {name!r}")
-        except UncommittedError as error:
+        except UnreplayableError as error:
             flow.interrupt(error)
             raise asyncio.CancelledError from None
         except Exception as error:  # noqa: BLE001 - the function receives it
