@@ -370,6 +370,48 @@ def test_django_commits_once(servers, url):
 
 
 @pytest.mark.parametrize("driver", [case(SQLITE), case("postgresql+psycopg"), case("postgresql+asyncpg")])
+async def test_commit_by_the_work_reports_nothing_early(shop):
+    seen = []
+
+    def watch(session, name):
+        book(session, name)
+        session.commit()
+        sa.event.listen(session, "after_commit", lambda _: seen.append(shop.seats))
+        with session.begin():
+            return book(session, f"{name} again")
+
+    async def watch_async(session, name):
+        return await session.run_sync(watch, name)
+
+    work = watch_async if shop.is_async else watch
+
+    @shop.app.job()
+    async def reserve(job: corgi.Context) -> str:
+        with suppress(corgi.CorgiError):  # its value is refused, so nothing is committed
+            await job.transaction("unfit", shop.sessions, work, "a", returns=int)
+        return await job.transaction("seat", shop.sessions, work, "b", returns=str)
+
+    await shop.outcome(await reserve.submit())
+    assert seen == [shop.seats] == [["b", "b again"]]
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE), case("postgresql+asyncpg")])
+async def test_work_that_changes_its_argument_is_rolled_back(shop):
+    def take(session, seats):
+        return book(session, seats.pop())
+
+    async def take_async(session, seats):
+        return await session.run_sync(take, seats)
+
+    @shop.app.job()
+    async def reserve(job: corgi.Context) -> str:
+        return await job.transaction("seat", shop.sessions, take_async if shop.is_async else take, ["a"], returns=str)
+
+    assert "has changed its argument 1" in await shop.outcome(await reserve.submit())
+    assert shop.seats == []
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE), case("postgresql+psycopg"), case("postgresql+asyncpg")])
 async def test_session_reports_only_real_commits(shop):
     seen = []
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from operator import attrgetter
 from typing import Any
 
@@ -23,6 +23,7 @@ def check() -> None:
     session = Session()
     require("SQLAlchemy", session, "_autoflush", "_flushing", "_new", "_deleted", tested=TESTED)
     require("SQLAlchemy", session.identity_map, "_modified", tested=TESTED)
+    require("SQLAlchemy", session.dispatch.after_commit, "for_modify", tested=TESTED)
     require("SQLAlchemy", session.begin(), "_connections", tested=TESTED)
 
 
@@ -33,6 +34,29 @@ def commit_with_connection(session: Session) -> None:
     for bind, (connection, transaction, _, closes) in joined._connections.items():
         joined._connections[bind] = connection, transaction, True, closes
     session.commit()
+
+
+@contextmanager
+def without_after_commit(session: Session) -> Iterator[None]:
+    """Call no ``after_commit`` handler during the block. Handlers can still be added and removed."""
+    dispatch: Any = session.dispatch
+    handlers = dispatch.after_commit.for_modify(dispatch)
+    dispatch.after_commit = _Muted(handlers)
+    try:
+        yield
+    finally:
+        dispatch.after_commit = handlers
+
+
+class _Muted:
+    def __init__(self, handlers: object) -> None:
+        self._handlers = handlers
+
+    def __call__(self, _session: Session) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._handlers, name)
 
 
 def autoflush(session: Session | scoped_session[Any], unfinished: Selection, held_back: Closure) -> None:

@@ -81,7 +81,7 @@ class _Plain(_Database):
                     returned = work(connection)
                 return self._finish(connection, guard, returned)
             with self._sessions(bind=connection, join_transaction_mode=_JOINED) as session:
-                with _refusing_commits(connection):
+                with _refusing_commits(connection), private.without_after_commit(session):
                     returned = work(session)
                 return self._commit(session, connection, guard, returned)
 
@@ -102,7 +102,7 @@ class _Asynchronous(_Database):
                     returned = await work(connection)
                 return await connection.run_sync(self._finish, guard, returned)
             async with self._sessions(bind=connection, join_transaction_mode=_JOINED) as session:
-                with _refusing_commits(connection.sync_connection):
+                with _refusing_commits(connection.sync_connection), private.without_after_commit(session.sync_session):
                     returned = await work(session)
                 return await session.run_sync(self._commit, connection.sync_connection, guard, returned)
 
