@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import gc
 import weakref
 from collections import Counter, defaultdict
@@ -98,6 +99,24 @@ async def test_each_transaction_starts_with_the_context_of_the_caller(consumer: 
     await consumer.publish(b"first")
     await consumer.start(handler)
     assert seen == ["the caller's"] * 3
+
+
+@concurrently
+async def test_handler_changes_only_its_own_decimal_context(consumer: Consumer) -> None:
+    seen = []
+
+    async def handler(_: Any) -> None:
+        seen.append(decimal.getcontext().prec)
+        decimal.getcontext().prec = 2
+        if len(seen) < 3:
+            await consumer.publish(b"next")
+        else:
+            consumer.stop.set()
+
+    await consumer.publish(b"first")
+    with decimal.localcontext(prec=40):
+        await consumer.start(handler)
+    assert seen == [40] * 3
 
 
 @concurrently

@@ -33,8 +33,8 @@ negating = app.job()(negate)
 
 
 @contextmanager
-def worker(target, environment):
-    command = [sys.executable, "-B", "-m", "corgi", "worker", target]
+def worker(target, environment, *options):
+    command = [sys.executable, "-B", "-m", "corgi", "worker", target, *options]
     with subprocess.Popen(command, cwd=PROGRAMS, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -64,6 +64,16 @@ def test_no_job_gets_a_dropped_connection_of_django(servers, name, postgresql, o
 def test_own_executor_replaces_djangos_connections_only_for_jobs(servers, name, tmp_path):
     outcomes = output_of("django_in_own_loop.py", servers, name, str(tmp_path / "db"))
     assert outcomes == [["own_0", "own_0", True]] * 2
+
+
+def test_steps_and_branches_have_djangos_time_zone_and_language(servers, name):
+    assert output_of("django_locales.py", servers, name) == [*["Asia/Tokyo de"] * 4, "UTC de"]
+
+
+def test_worker_relays_djangos_outbox_to_its_own_cluster(servers, name, tmp_path):
+    environment = environment_for("127.0.0.1:1", name) | {"DATABASE": str(tmp_path / "db")}
+    with worker("django_outbox:app", environment, "--cluster", servers) as process, corgi.connect_sync(servers) as mq:
+        assert mq.job(process.stdout.readline().strip()).result(timeout=PATIENCE_S) is None
 
 
 async def test_functions_of_a_gevent_project_run_in_greenlets(servers, name):

@@ -22,6 +22,7 @@ from corgi.client.flows.replay.following import running_job
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.steps import Steps, Worker
 from corgi.client.flows.replay.transactions import watch_attempt
+from corgi.client.hosts.contexts import with_locale
 from corgi.client.messages import Message
 
 
@@ -98,7 +99,8 @@ class FunctionHandler:
     ) -> Awaitable[object]:
         if self.in_thread:
             assert threads is not None
-            return threads.call(attempt.timeout, self._thread_entry, arguments, context)
+            entry = with_locale(self._thread_entry) if self._hooks.on_loop else self._thread_entry
+            return threads.call(attempt.timeout, entry, arguments, context)
         returned = self._function(*arguments)
         # A plain decorator around a coroutine function may return a value of its own, such as a cached one.
         if not inspect.isawaitable(returned):

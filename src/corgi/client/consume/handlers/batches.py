@@ -115,7 +115,7 @@ class BatchRunner(HandlerRunner):
                 handling = self._attempt_batch(attempt)
                 if sentry.is_initialized():
                     handling = sentry.in_own_scope(handling, attempt.batch[0])
-                await in_scope(attempt, self._context.copy(), handling.__await__())
+                await in_scope(attempt, self._new_context(), handling.__await__())
             if left_followers:
                 self._due_at = -inf  # they have waited already
             if task.cancelling():

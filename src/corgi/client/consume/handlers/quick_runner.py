@@ -73,7 +73,7 @@ class QuickRunner(HandlerRunner):
             await super()._attempt(attempt, message)
             return
         handler, decode, clock, is_cancelling = self._handler, self._decode, self._clock, attempt.task.cancelling
-        topic, number, new_context = message.topic, message.partition, self._context.copy
+        topic, number, new_context = message.topic, message.partition, self._new_context
         until = min(self._gate.open_until, partition.leased_until)
         is_traced = current_trace() is not None
         references = getrefcount(attempt.task) + getweakrefcount(attempt.task)

@@ -44,7 +44,7 @@ from corgi.client.consume.handlers.threads import (
 from corgi.client.consume.lookups import in_exactly_once, in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
-from corgi.client.hosts import django_connections, sentry
+from corgi.client.hosts import contexts, django_connections, sentry
 from corgi.client.messages import Message
 from corgi.client.trace_context import current_trace, follow, handled_from
 from corgi.client.transport.shell import Shell
@@ -118,7 +118,7 @@ class HandlerRunner:
     _source: Source
     _handler: Callable[..., Any]  # unless there are ``_topic_handlers``
     _task: asyncio.Task[Any]
-    _context: Context  # that of the caller of ``run``; each attempt gets a copy
+    _new_context: Callable[[], Context]  # for an attempt: a copy of that of the caller of ``run``
 
     def __init__(
         self, shell: Shell, options: RunOptions, failures: FailureHandler, decode: Decode | None = None
@@ -229,10 +229,11 @@ class HandlerRunner:
         options, task = self._options, asyncio.current_task()
         assert task is not None
         self._source, self._task = source, task
-        self._context = copy_context()
-        self._context.run(in_handler.set, True)
-        self._context.run(in_exactly_once.set, self._exactly_once)
-        self._context.run(handled_from.set, self._shell.seeds[0])
+        context = copy_context()
+        context.run(in_handler.set, True)
+        context.run(in_exactly_once.set, self._exactly_once)
+        context.run(handled_from.set, self._shell.seeds[0])
+        self._new_context = contexts.copier_of(context)
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
         # Under gevent, that thread would be a greenlet beside this loop: useless to the ORM, and blocking the exit.
@@ -380,7 +381,7 @@ class HandlerRunner:
         handling = self._handle(attempt, message)
         if "sentry_sdk" in sys.modules and sentry.is_initialized():
             handling = sentry.in_own_scope(handling, message)
-        return in_scope(attempt, self._context.copy(), handling.__await__())
+        return in_scope(attempt, self._new_context(), handling.__await__())
 
     async def _handle(self, attempt: Attempt, message: Delivered[Any]) -> None:
         """Call the handler once and settle the message."""

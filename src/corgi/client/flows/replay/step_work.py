@@ -13,6 +13,7 @@ from typing import Any
 
 lazy from corgi.client.consume.handlers.threads import future_safe
 lazy from corgi.client.flows.replay.transactions import django_committed, sqlalchemy_committed
+lazy from corgi.client.hosts.contexts import with_locale
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 in_step: ContextVar[str] = ContextVar("corgi_step", default="")
@@ -69,7 +70,7 @@ async def _run_plain(name: str, work: partial[Any], hooks: Hooks, context: objec
         with django_committed(name):
             return hooks.around_plain(context, work)
 
-    returned = await in_thread(partial(copy_context().run, future_safe(call)))
+    returned = await in_thread(partial(copy_context().run, future_safe(with_locale(call))))
     if not inspect.isawaitable(returned):
         return returned
     return await Hooks(in_place=hooks.in_place).around(context, lambda: returned, in_place=True)

@@ -15,6 +15,7 @@ from corgi.client.consume.handlers.threads import future_safe
 from corgi.client.flows.replay.branches import Branch, Branches, thread_branch
 from corgi.client.flows.replay.errors import Interrupted, StepError
 from corgi.client.flows.replay.shapes import Work, work_of_thread
+from corgi.client.hosts.contexts import with_locale
 
 T = TypeVar("T")
 FAILED_CHECK_S = 0.02  # between two checks of the threads beside one that has failed
@@ -114,7 +115,7 @@ class Threads:
             task.add_done_callback(ended)
 
         try:
-            self._loop.call_soon_threadsafe(start)
+            self._loop.call_soon_threadsafe(with_locale(start))
         except RuntimeError:  # the worker has stopped
             operation.close()
             raise Interrupted from None
@@ -145,7 +146,7 @@ class Threads:
 
         futures = []
         for branch, work in running.items():
-            futures.append(asyncio.wrap_future(pool.submit(copy_context().run, run, branch, work)))
+            futures.append(asyncio.wrap_future(pool.submit(copy_context().run, with_locale(run), branch, work)))
             futures[-1].add_done_callback(partial(end, branch))
         pool.shutdown(wait=False)
         if running:
