@@ -1,4 +1,4 @@
-"""Publishes with short-lived deduplication IDs until the node is full, and waits for it to recover without an operator."""
+"""Publishes with deduplication IDs until the node is full, and waits for it to recover without an operator."""
 
 import asyncio
 import itertools
@@ -13,7 +13,7 @@ async def main() -> None:
         numbers = itertools.count()
 
         async def publish() -> None:
-            await mq.publish("burst", b"", dedup_id=str(next(numbers)), dedup_for="1s")
+            await mq.publish("burst", b"", dedup_id=str(next(numbers)), dedup_for="1m")
 
         while not any(
             isinstance(one, Exception)

@@ -56,20 +56,20 @@ async def leave(mq: corgi.Corgi, name: str) -> None:
         ids[kind] = job.id
     await job.send("go", "sent early")
     await work(12)
-    Path(f"{name}.json").write_text(json.dumps(ids))
+    await asyncio.to_thread(Path(f"{name}.json").write_text, json.dumps(ids))
 
 
 async def expect(title: str, call: Awaitable, wanted: object, field: str = "") -> None:
     try:
         found = await call
         found = getattr(found, field) if field else found
-    except Exception as error:
+    except corgi.CorgiError as error:
         found = repr(error)
     print("ok" if found == wanted else f"WRONG: {found!r}, not {wanted!r}:", title)
 
 
 async def use(mq: corgi.Corgi, name: str) -> None:
-    ids = json.loads(Path(f"{name}.json").read_text())
+    ids = json.loads(await asyncio.to_thread(Path(f"{name}.json").read_text))
     for key in ("k", None):
         await mq.publish(name, b"new", key=key, delay="1h", timer_id=f"replace-{key}", replace=True)
         repeat = mq.publish(name, b"new", key=key, delay="1h", timer_id=f"repeat-{key}")
