@@ -100,7 +100,7 @@ async def test_flow_cannot_continue_with_a_changed_argument(virtual_cluster, bra
             await (steps[0] if branches == 1 else asyncio.gather(*steps))
 
     async with working(app):
-        assert "has changed its argument 1, a list" in (await failure_of(await fill.submit())).error
+        assert "has changed its argument 1 (list)" in (await failure_of(await fill.submit())).error
 
 
 async def test_branch_may_change_the_argument_of_a_running_step(virtual_cluster):

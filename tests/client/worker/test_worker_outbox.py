@@ -1,6 +1,5 @@
 """`corgi worker` runs the stored outbox of its app."""
 
-import asyncio
 from contextlib import suppress
 
 import pytest
@@ -55,9 +54,12 @@ async def test_relay_sends_to_the_cluster_of_the_worker(corgi_embedded, engine, 
         else:
             with engine.begin() as connection:
                 job_id = mail.sync.submit_in(connection)
-        async with corgi.connect(corgi_embedded.servers) as mq, asyncio.timeout(PATIENCE_S):
-            while (await mq.job(job_id).status()).state != "ready":  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+        async with corgi.connect(corgi_embedded.servers) as mq:
+
+            async def is_sent():
+                return (await mq.job(job_id).status()).state == "ready"
+
+            await eventually(is_sent)
 
     monkeypatch.setattr(worker_outbox, "PATIENCE_S", PATIENCE_S)
     monkeypatch.setenv("CORGI_CLUSTER", "127.0.0.1:1")

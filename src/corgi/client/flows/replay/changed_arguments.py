@@ -57,7 +57,7 @@ def _unchanged(name: str, arguments: Arguments, *, is_shared: bool) -> Iterator[
 def _check(name: str, arguments: Arguments, before: list[list[object]]) -> None:
     for number, (argument, contents) in enumerate(zip(arguments, before, strict=True), 1):
         if not _are_equal(_outline_of(argument).contents, contents):
-            text = f"the step {name!r} has changed its argument {number}, a {type(argument).__name__}"
+            text = f"the step {name!r} has changed its argument {number} ({type(argument).__name__})"
             hint = "let the step change a copy, and return what the flow needs"
             raise UnreplayableError("invalid-step", f"{text}, and a replay would lack that change", hint=hint)
 
