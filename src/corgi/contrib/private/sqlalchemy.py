@@ -50,13 +50,13 @@ def without_after_commit(session: Session) -> Iterator[None]:
 
 class _Muted:
     def __init__(self, handlers: object) -> None:
-        self._handlers = handlers
+        self.handlers = handlers
 
     def __call__(self, _session: Session) -> None:
         pass
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._handlers, name)
+        return getattr(self.handlers, name)
 
 
 def autoflush(session: Session | scoped_session[Any], unfinished: Selection, held_back: Closure) -> None:
