@@ -77,7 +77,7 @@ class Producer:
         self._need_topic = need_topic
         self._wake = wake
         self._lanes: tuple[dict[str, Lane], dict[str, Lane], dict[str, Lane]] = ({}, {}, {})
-        self._deferred: dict[str | None, list[Deferred]] = {}  # by the topic that they wait for, if any
+        self._deferred: dict[str | None, dict[Deferred, None]] = {}  # in order, by the topic they wait for, if any
         self._space_waiters: list[tuple[Callable[[], None], str | None]] = []
         self._refusal = CorgiError("closed")
         self._batch_bytes = min(options.batch_bytes, options.buffer_bytes)
@@ -275,18 +275,20 @@ class Producer:
 
     def expects_refusal(self, outcome: Outcome) -> OutgoingBatch | None:
         """Return a pending record's batch if the answer to its attempt in flight is worth a short wait."""
-        batch = outcome.batch if isinstance(outcome, Deferred) else outcome
+        batch: Outcome | None = outcome
+        while isinstance(batch, Deferred):
+            batch = batch.batch
         return batch if isinstance(batch, OutgoingBatch) and self.sender.expects_refusal(batch) else None
 
     def withdraw(self, outcome: Outcome, index: int, error: CorgiError) -> bool:
         """Drop a pending record whose publisher gets ``error``, and return True. Return False if it is in doubt."""
         batch = outcome
-        if isinstance(outcome, Deferred):
-            if outcome.batch is None:
+        while isinstance(batch, Deferred):  # a held record may then wait for its topic
+            if batch.batch is None:
                 outcome.unobserved = None
-                self._give_up(None if outcome.is_held else outcome.topic, [outcome])
+                self._give_up(None if batch.is_held else batch.topic, [batch])
                 return True
-            batch, index = outcome.batch, outcome.index
+            index, batch = batch.index, batch.batch
         assert isinstance(batch, OutgoingBatch)
         if batch.in_doubt:
             outcome.give_up()
@@ -319,7 +321,7 @@ class Producer:
         """Move a held record into its batch, unless it has failed."""
         if not record.done:
             held = self._deferred[None]
-            held.remove(record)
+            del held[record]
             if not held:
                 del self._deferred[None]
             self._resume(record)
@@ -392,9 +394,11 @@ class Producer:
 
     def _give_up(self, name: str | None, late: list[Deferred]) -> None:
         """Fail deferred records whose deadline has passed."""
-        kept = [record for record in self._deferred.pop(name) if record not in late]
-        if kept:
-            self._deferred[name] = kept
+        records = self._deferred[name]
+        for record in late:
+            del records[record]
+        if not records:
+            del self._deferred[name]
         for record in late:
             self._release_bytes(record)
             last_error = record.lookup_error
@@ -539,8 +543,8 @@ class Producer:
             _check_partition(record.wanted)
         record.unobserved = self.unobserved
         record.deadline = self._clock.now() + (record.timeout_s or self._options.publish_timeout_s)
-        records = self._deferred.setdefault(None if record.is_held else record.topic, [])
-        records.append(record)
+        records = self._deferred.setdefault(None if record.is_held else record.topic, {})
+        records[record] = None
         self.buffered += record.bytes
         if len(records) == 1:
             if not record.is_held:

@@ -281,8 +281,8 @@ class Gatherer:
 
 def _take_following(gathering: _Gathering, turn: Turn) -> None:
     """Add the calls that wait directly behind a turn to its request, as far as they can share it."""
-    first: _Offer = turn.offer
-    while (following := turn.following) is not None and following.offer is not None:
+    first: _Offer | None = turn.offer  # None if the call began before the feature level rose
+    while first is not None and (following := turn.following) is not None and following.offer is not None:
         offer: _Offer = following.offer
         waiter = following.waiter
         if waiter is None or waiter.done():
