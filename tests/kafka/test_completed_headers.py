@@ -75,3 +75,13 @@ def test_header_name_that_is_not_utf_8_is_stored_unchanged():
     batch = with_header_name(b"\2\xff")
     assert produced(client_of(world, "sarama"), "a", batch, None, 9) == Code.NONE
     assert fetched(world.client(), "a", 11)[1][PREFIX_BYTES:] == batch[PREFIX_BYTES:]
+
+
+def test_record_with_an_impossible_length_is_refused():
+    world = node_at(levels.NEWEST)
+    topic = world.node.create("a")
+    length = b"\xfe" + b"\xff" * 8 + b"\1"  # nearly 2**63, which overflows the codec's check of bounds
+    batch = bytearray(encode_batch([(None, b"v" * 9, (), START_MS)]).replace(b"\x12" + b"v" * 9, length))
+    sign(batch)
+    assert produced(client_of(world, "sarama"), "a", bytes(batch), None, 9) == Code.INVALID_RECORD
+    assert world.node.log(topic, 0).end == 0

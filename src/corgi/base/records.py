@@ -40,6 +40,7 @@ Header = tuple[str, bytes | None]
 RecordFields = tuple[bytes | None, bytes | None, Sequence[Header], int]  # key, value, headers, timestamp ms
 
 DECODED_BYTES_MAX = 8 * BATCH_BYTES_MAX  # maximum decompressed size of one batch
+_DECODING_ERRORS = (CorruptRecordError, ValueError, OverflowError)
 RECORD_BYTES_MIN = 7  # the seven one-byte fields of an empty record
 RECORD_OVERHEAD_MAX = 31  # framing of a record without headers: varints for length, time, offset, key and value sizes
 TIMESTAMP_MAX = 2**62  # keeps timestamp deltas within the format's 64 bits
@@ -225,7 +226,7 @@ def read_batch(
     plain = _uncompressed(batch, bytes_max, checked)
     try:
         return list(decoder(plain))
-    except (CorruptRecordError, UnicodeDecodeError, ValueError) as error:
+    except _DECODING_ERRORS as error:
         if lenient and isinstance(error, UnicodeDecodeError):
             return list(_decoded(with_valid_names(plain)))
         raise _damaged(error) from None
@@ -246,7 +247,7 @@ def iter_batch(
 def _decoded(plain: Buffer) -> Iterator[DecodedRecord]:
     try:
         yield from decoder(plain)
-    except (CorruptRecordError, UnicodeDecodeError, ValueError) as error:
+    except _DECODING_ERRORS as error:
         raise _damaged(error) from None
 
 
@@ -258,7 +259,7 @@ def _decoded_leniently(plain: Buffer) -> Iterator[DecodedRecord]:
             count += 1
     except UnicodeDecodeError:
         yield from islice(_decoded(with_valid_names(plain)), count, None)
-    except (CorruptRecordError, ValueError) as error:
+    except _DECODING_ERRORS as error:
         raise _damaged(error) from None
 
 
