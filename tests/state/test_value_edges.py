@@ -10,8 +10,10 @@ from transaction_commands import code
 from corgi.base import levels
 from corgi.base.command import FENCE, FLAG_FENCED, CommandKind, encode_command
 from corgi.base.ids import make_ballot
+from corgi.base.limits import APPLY_PER_TURN
 from corgi.base.replica_sets import ReplicaSet, encode_change
 from corgi.core.state.commands import FLAG_ATOMIC, encode_epoch, encode_log_start
+from corgi.core.state.dedup import SWEEP
 
 BALLOT = make_ballot(2, 1)
 
@@ -47,6 +49,12 @@ def test_work_counts_commands_and_stored_batches() -> None:
     driver = RestartingDriver()
     driver.run(CommandKind.DATA, data((0, batch()), (1, batch()), (9, batch())))
     assert (driver.machine.stored, driver.machine.work) == (2, 3)
+
+
+def test_sweep_spends_an_iterations_budget() -> None:
+    driver = RestartingDriver()
+    driver.run(CommandKind.TICK, SWEEP)
+    assert driver.machine.work >= APPLY_PER_TURN
 
 
 def test_dropped_batches_are_reported_once() -> None:

@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.handover import DRAINING
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
-from corgi.base.limits import PARTITIONS_MAX
+from corgi.base.limits import APPLY_PER_TURN, PARTITIONS_MAX
 from corgi.base.topic_settings import ParsedSettings
 from corgi.core.state import early_progress
 from corgi.core.state.backups import decode_barrier
@@ -294,6 +294,7 @@ def _tick(state: GroupState, body: Buffer) -> Verdict:
     """Sweep the deduplication IDs if the body asks for that. The enclosing value records the time."""
     if state.level >= levels.SWEEPING_TICKS and body == SWEEP:
         state.dedup_ids.sweep(state.elapsed_ms, state.level, partial(has_ended, state))
+        state.work += APPLY_PER_TURN  # up to 40 ms, and the ticks of all groups are chosen together
     return _DONE
 
 
