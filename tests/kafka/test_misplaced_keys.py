@@ -1,18 +1,19 @@
-"""The status warning about Kafka producers whose partitioner differs from the topic's."""
+"""Kafka producers whose partitioner differs from the topic's: the status warning, and acks=0."""
 
 from __future__ import annotations
 
 import datetime
+from itertools import batched
 
 import pytest
-from kafka_world import KafkaNode, encoded, fields_of, nested, request
+from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request
 
 from corgi.base import levels
 from corgi.base.partitioners import PARTITIONERS, partition_of
-from corgi.base.records import encode_batch
+from corgi.base.records import RecordFields, encode_batch
 from corgi.broker.service.misplaced_keys import CLIENT_ID_CHARACTERS_MAX, PRODUCERS_MAX, RECENT_S
 from corgi.client.admin.health import survey
-from corgi.wire.messages import DeleteTopic
+from corgi.wire.messages import DeleteTopic, Subscribe
 from one_node import START_MS
 
 PARTITIONS = 12
@@ -27,14 +28,18 @@ def world_with(**config: str) -> KafkaNode:
     return world
 
 
-def send(world: KafkaNode, partition: int, keys: list[bytes | None], client_id: str = "billing") -> None:
+def produce_request(partition: int, batch: bytes, acks: int) -> bytes:
     cls = request(0, 9)
     topic = nested(cls, "topic_data")
-    batch = encode_batch([(key, b"job", [], START_MS) for key in keys])
     data = (fields_of(nested(topic, "partition_data"), index=partition, records=batch),)
     topics = (fields_of(topic, name="jobs", partition_data=data),)
-    body = fields_of(cls, transactional_id=None, acks=-1, timeout=datetime.timedelta(seconds=1), topic_data=topics)
-    world.client().send(0, 9, encoded(body), client_id)
+    body = fields_of(cls, transactional_id=None, acks=acks, timeout=datetime.timedelta(seconds=1), topic_data=topics)
+    return encoded(body)
+
+
+def send(world: KafkaNode, partition: int, keys: list[bytes | None], client_id: str = "billing") -> None:
+    batch = encode_batch([(key, b"job", [], START_MS) for key in keys])
+    world.client().send(0, 9, produce_request(partition, batch, acks=-1), client_id)
     world.node.turns()
 
 
@@ -102,3 +107,52 @@ def test_record_keeps_the_latest_producers() -> None:
     recent = world.node.services.misplaced_keys.recent()
     assert [int(one.client_id[:3]) for one in recent] == list(range(2 * PRODUCERS_MAX, 3 * PRODUCERS_MAX))
     assert {len(one.client_id) for one in recent} == {CLIENT_ID_CHARACTERS_MAX}
+
+
+def send_unanswered(world: KafkaNode, partition: int, batch: bytes) -> KafkaClient:
+    client = world.client()
+    client.send(0, 9, produce_request(partition, batch, acks=0))
+    world.node.turns()
+    assert client.answers() == []
+    return client
+
+
+def stored(world: KafkaNode) -> dict[int, list[RecordFields]]:
+    topic = world.node.meta.topics.by_name["jobs"].topic
+    reader, found = world.node.client(), {}
+    for partition in range(PARTITIONS):
+        reader.call(Subscribe(partition, topic, partition, 0, 2**20))
+        world.node.turns()
+        if records := reader.delivered(partition):
+            found[partition] = [(one.key, one.value, list(one.headers), one.timestamp) for one in records]
+    return found
+
+
+@pytest.mark.parametrize(("size", "codec"), [(1, "none"), (7, "none"), (7, "gzip")])
+@pytest.mark.parametrize("partitioner", PARTITIONERS)
+def test_acks_0_stores_each_key_in_its_partition_in_order(partitioner: str, size: int, codec: str) -> None:
+    world = world_with(partitioner=partitioner, keyless="true")
+    sent = [([*KEYS[:4], None][n % 5], b"%d" % n, [("n", b"%d" % n)], START_MS + n) for n in range(21)]
+    expected: dict[int, list[RecordFields]] = {}
+    for turn, records in enumerate(batched(sent, size, strict=True)):
+        chosen = turn % PARTITIONS
+        assert send_unanswered(world, chosen, encode_batch(records, codec=codec)).failure is None
+        for record in records:
+            own = chosen if record[0] is None else partition_of(record[0], PARTITIONS, partitioner)
+            expected.setdefault(own, []).append(record)
+    assert stored(world) == expected
+    assert warnings(world) == []
+
+
+def test_acks_0_keeps_the_partition_on_a_plain_topic() -> None:
+    world = world_with(queues="false")
+    records = [(key, b"job", [], START_MS) for key in KEYS]
+    send_unanswered(world, 3, encode_batch(records))
+    assert stored(world) == {3: records}
+
+
+def test_acks_0_closes_the_connection_if_a_moved_record_is_refused() -> None:
+    world = world_with(priorities="2")
+    records = [(key, b"job", [("corgi-priority", b"high")], START_MS) for key in KEYS]
+    assert send_unanswered(world, 3, encode_batch(records)).failure is not None
+    assert stored(world) == {}

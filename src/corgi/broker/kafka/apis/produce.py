@@ -46,6 +46,7 @@ from corgi.broker.kafka.errors import Code, code_of
 from corgi.broker.kafka.forwarded_jobs import as_new_jobs
 from corgi.broker.kafka.hints import Hints
 from corgi.broker.kafka.one_leader import may_have_one_leader
+from corgi.broker.kafka.placed_keys import by_key
 from corgi.broker.kafka.primitives import Reader, put_count, put_text
 from corgi.broker.kafka.transactional import unless_timed_out
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
@@ -325,7 +326,7 @@ def handle(call: Call[Request]) -> None:
                 if is_unknown or may_be_kafkajs or batch[_MAX_TIMESTAMP_AT] & _SIGN:
                     batch = _completed(batch, topic, result, with_digest=with_digest)
                 if not result.error:
-                    batches.append(_Batch(topic.topic, partition, batch, result, topic.settings.uses_append_time))
+                    batches += _placed(call, topic, batch, result, results)
         topics.append((name, results))
     pending = _Pending(call, topics)
     if may_join:
@@ -333,6 +334,21 @@ def handle(call: Call[Request]) -> None:
         session.joining = context.node.driver.start(pending.join_and_submit(batches, session.joining))
     else:
         pending.submit(batches)
+
+
+def _placed(
+    call: Call[Request], topic: Topic, batch: memoryview, result: _Result, results: list[_Result]
+) -> list[_Batch]:
+    """Return the batches to submit for one that the client sent. If it is split, ``results`` gets one for each part."""
+    append_time = topic.settings.uses_append_time
+    if not (call.quiet and topic.settings.queues):
+        return [_Batch(topic.topic, result.partition, batch, result, append_time)]
+    parts = [
+        _Batch(topic.topic, partition, part, _Result(partition, topic.group_of(partition), Code.NONE), append_time)
+        for partition, part in by_key(batch, topic, result.partition).items()
+    ]
+    results += [part.result for part in parts]
+    return parts
 
 
 def _completed(batch: memoryview, topic: Topic, result: _Result, *, with_digest: bool) -> memoryview:
