@@ -36,6 +36,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.call_order import after_earlier_messages
 from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.publish.timers import Timer
 from corgi.client.publish.together import AT_ONCE, TimedMessage, publish_together, timing_of
@@ -264,6 +265,8 @@ class AtomicBlocks:
         two_phase = len(groups) > 1 or len(batches) > BATCHES_MAX or any(one.version < 0 for one in moved)
         if not two_phase and batches and batches[0].route.info.settings.in_memory:
             self._warn_if_by_chance(batches)
+        partitions = {(batch.route.name, batch.partition) for batch in batches}
+        timeout_s = await after_earlier_messages(self._shell, partitions, timeout_s)
         identity = self._identity(name, groups, two_phase=two_phase)
         async with identity.lock:
             self._shell.core.routing.check_history(history)

@@ -4,7 +4,8 @@ The producer keeps plain publishes in order. Every other write is a request of i
 reorder. So the unfinished calls of a key form a lane, and only its first call may send. That call also waits for the
 producer's earlier batches. A plain message enters a lane only if that exists, and the producer holds it back meanwhile.
 
-Delayed messages have their own lanes, because they have no order relative to the others.
+Delayed messages have their own lanes, because they have no order relative to the others. A transaction can have many
+keys, so it enters no lane, and only waits for the plain messages of its partitions.
 
 Invariant: a call enters its lane before it first waits, so a lane has the order of the calls.
 """
@@ -12,13 +13,14 @@ Invariant: a call enters its lane before it first waits, so a lane has the order
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.client.arguments import as_bytes, between, topic_name
+from corgi.client.core.batch import Outcome
 from corgi.client.core.deferred import Deferred
 from corgi.client.core.options import QUORUM
 from corgi.client.transport.requests import time_left
@@ -181,15 +183,38 @@ class CallOrder:
         topic, key, partition, is_delayed = turn.lane
         if is_delayed or not (batches := self._shell.core.producer.unfinished_with(topic, key, partition)):
             return
-        timeout_s = timeout_s or self._shell.options.publish_timeout_s
-        try:
-            async with asyncio.timeout(timeout_s):
-                for batch in batches:
-                    await self._shell.until(batch.when_done)
-        except TimeoutError:
-            raise _timeout(timeout_s) from None
+        await _until_done(self._shell, batches, timeout_s, EARLIER_HAS_NO_OUTCOME)
 
 
-def _timeout(timeout_s: float) -> CorgiError:
-    text = f"{EARLIER_HAS_NO_OUTCOME} after {timeout_s:g} s; this one was not sent"
+async def after_earlier_messages(shell: Shell, partitions: Collection[tuple[str, int]], timeout_s: float) -> float:
+    """Wait for the outcomes of the plain publishes in these partitions, and return the remaining timeout.
+
+    Raises CorgiError "timeout".
+    """
+    if not shell.core.producer.buffered:
+        return timeout_s
+    began, routes = shell.loop.time(), shell.core.routing.topics
+
+    def partition_of(outcome: Outcome) -> int:
+        if isinstance(outcome, Deferred) and outcome.wanted is None and outcome.topic in routes:
+            return routes[outcome.topic].keyed[outcome.key or b""]
+        return outcome.partition
+
+    earlier = [one for one in shell.core.producer.unfinished() if (one.topic, partition_of(one)) in partitions]
+    await _until_done(shell, earlier, timeout_s, "an earlier message in a partition of this transaction has no outcome")
+    return time_left(shell, timeout_s, began)
+
+
+async def _until_done(shell: Shell, outcomes: list[Outcome], timeout_s: float, cause: str) -> None:
+    timeout_s = timeout_s or shell.options.publish_timeout_s
+    try:
+        async with asyncio.timeout(timeout_s):
+            for outcome in outcomes:
+                await shell.until(outcome.when_done)
+    except TimeoutError:
+        raise _timeout(timeout_s, cause) from None
+
+
+def _timeout(timeout_s: float, cause: str = EARLIER_HAS_NO_OUTCOME) -> CorgiError:
+    text = f"{cause} after {timeout_s:g} s; this one was not sent"
     return CorgiError("timeout", text, in_doubt=False)

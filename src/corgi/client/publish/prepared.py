@@ -32,6 +32,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.call_order import after_earlier_messages
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace_context import with_current_trace
@@ -124,6 +125,7 @@ class Prepared:
             CorgiError: `transaction-aborted` if it was rolled back, or `unknown-transaction` if it ended more than a
                 minute ago.
         """
+        await after_earlier_messages(self._messages.shell, {(self._route.name, self.partition)}, 0.0)
         reply = await self._messages.settle(self.id, self._route.topic, self.partition, commit=True, group=self._group)
         return Receipt(self._route.name, self.partition, reply.offset, reply.timestamp_ms)
 
@@ -141,7 +143,7 @@ class PreparedMessages:
     """Prepares and settles the messages of one client, and answers the cluster's checks."""
 
     def __init__(self, shell: Shell) -> None:
-        self._shell = shell
+        self.shell = shell
         self._callbacks: dict[str, Decide] = {}
         self._checks: asyncio.Queue[t.CheckBack] = asyncio.Queue(CHECKS_MAX)
         self._registered: tuple[Link, tuple[str, ...]] | None = (
@@ -167,7 +169,7 @@ class PreparedMessages:
         draft = await self.draft(topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition)
         if id and key is None and partition is None:  # a repeated call must find the first
             draft = draft._replace(partition=partition_of_id(draft.route, str(id).encode(errors="replace"), None, None))
-        return await self.store(draft, id or self._shell.token() + self._shell.token(), producer, check_ms, checks)
+        return await self.store(draft, id or self.shell.token() + self.shell.token(), producer, check_ms, checks)
 
     async def draft(
         self,
@@ -185,14 +187,14 @@ class PreparedMessages:
             headers = job_headers(headers, priority, None)
         name = topic_name(topic)
         raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
-        time_ms = int(self._shell.wall() * 1000) if timestamp is None else milliseconds(timestamp)
+        time_ms = int(self.shell.wall() * 1000) if timestamp is None else milliseconds(timestamp)
         fields = with_current_trace([] if headers is None else header_list(headers)) or []
-        route = await route_of(self._shell, name)
+        route = await route_of(self.shell, name)
         check_job_options(name, route.info.settings, priority, expires=False)
         if raw_key is None and route.needs_key:
             raise route.keyless()
         if partition is None:
-            partition = int(self._shell.chance() * route.partitions) if raw_key is None else route.keyed[raw_key]
+            partition = int(self.shell.chance() * route.partitions) if raw_key is None else route.keyed[raw_key]
         between(partition, "partition", 0, PARTITIONS_MAX)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{name} has partitions 0 to {route.partitions - 1}")
@@ -200,24 +202,24 @@ class PreparedMessages:
 
     async def route(self, topic: str) -> TopicRoute:
         """Return a topic's route, for a draft of several messages. Raises CorgiError."""
-        return await route_of(self._shell, topic)
+        return await route_of(self.shell, topic)
 
     @write_call
     async def store(self, draft: Draft, id_: str, producer: str, check_ms: int, checks: int) -> Prepared:
         """Prepare a draft. Raises CorgiError."""
         route, partition, _, batch = draft
         message = t.Prepare(id_, producer, route.topic, partition, len(batch), check_ms, checks)
-        await ask_for(self._shell, message, t.PrepareReply, group=int(route.groups[partition]), payload=(batch,))
+        await ask_for(self.shell, message, t.PrepareReply, group=int(route.groups[partition]), payload=(batch,))
         return Prepared(self, id_, route, partition)
 
     @write_call
     async def settle(self, id_: str, topic: TopicId, partition: int, *, commit: bool, group: int = 0) -> t.SettleReply:
-        return await ask_for(self._shell, t.Settle(id_, topic, partition, commit), t.SettleReply, group=group)
+        return await ask_for(self.shell, t.Settle(id_, topic, partition, commit), t.SettleReply, group=group)
 
     async def has_partition(self, name: str, topic: TopicId, partition: int) -> bool:
         """Return whether the topic with this name has this ID and this partition now. Raises CorgiError."""
         try:
-            info = await info_of(self._shell, name)
+            info = await info_of(self.shell, name)
         except CorgiError as error:
             if error.code != "unknown-topic":
                 raise
@@ -226,7 +228,7 @@ class PreparedMessages:
 
     async def transactions(self) -> list[OpenTransaction]:
         """See ``Corgi.transactions``."""
-        reply = await ask_for(self._shell, t.ListTransactions(), t.ListTransactionsReply)
+        reply = await ask_for(self.shell, t.ListTransactions(), t.ListTransactionsReply)
         return [
             OpenTransaction(
                 one.name, one.state, one.age_ms, one.life_ms,
@@ -249,8 +251,8 @@ class PreparedMessages:
         if producer in self._callbacks:
             raise CorgiError("invalid-argument", f"this client already answers checks for {producer!r}")
         self._callbacks[producer] = decide
-        self._shell.core.on_check = self._on_check
-        tasks = [self._shell.loop.create_task(work()) for work in (self._watch, self._decide)]
+        self.shell.core.on_check = self._on_check
+        tasks = [self.shell.loop.create_task(work()) for work in (self._watch, self._decide)]
         try:
             yield
         finally:
@@ -271,7 +273,7 @@ class PreparedMessages:
             await asyncio.sleep(WATCH_S)
 
     def _register(self) -> None:
-        links = list(self._shell.core.routing.links.values())
+        links = list(self.shell.core.routing.links.values())
         names = tuple(sorted(self._callbacks))
         link = (
             self._registered[0]
@@ -281,7 +283,7 @@ class PreparedMessages:
         if link is not None and (link, names) != self._registered:
             self._registered = (link, names)
             link.request(t.Watch(names), (), _log_refusal)
-            self._shell.wake()
+            self.shell.wake()
 
     async def _decide(self) -> None:
         while True:

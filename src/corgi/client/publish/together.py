@@ -16,6 +16,7 @@ from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import Duration, Time, short_id
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.call_order import after_earlier_messages
 from corgi.client.publish.timers import Timer, Timers, due_time, timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of, time_left
@@ -72,6 +73,8 @@ async def publish_together(
     routes = {topic: await route_of(shell, topic, timeout_s) for topic in dict.fromkeys([item.topic for item in items])}
     timeout_s = time_left(shell, timeout_s, began)
     partition = _common_partition(shell, items, routes)
+    at_once = {(item.topic, partition) for item in items if item.timing == AT_ONCE}
+    timeout_s = await after_earlier_messages(shell, at_once, timeout_s)
     runs = _runs(items)
     encoded = [encode_batch([items[position].record for position in run]) for run in runs]
     batches = [
