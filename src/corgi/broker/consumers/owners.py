@@ -14,11 +14,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.queries import CURSORS, CursorsOf, Held, Partition
+from corgi.broker.consumers.queries import CURSORS, SETTLED, CursorsOf, Held, Partition
 from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
@@ -27,6 +28,7 @@ from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import write
 from corgi.core.state.commands import Owner, encode_owner
 from corgi.core.state.cursors import NEW, Cursor
+from corgi.core.state.group_uses import is_used
 from corgi.core.state.topics import Topics
 
 SUBMIT_TIMEOUT_S = 5.0
@@ -183,6 +185,23 @@ class Owners:
         results.check()
         found = [(row.topic, row.partition) for row in results.all() if row.cursors.get(0, NEW).ranges]
         return next((one for one in found if one[0] in self._topics.by_id), None)
+
+    async def with_workers(self, name: str, wanted: Iterable[str]) -> str | None:
+        """Return one of these topics in which queue workers keep a consumer group's subscribers out.
+
+        A Paxos group that does not answer is left out, because the state also refuses the transfer.
+        """
+        topics = {one.topic: one for one in map(self._topics.get, wanted) if one is not None and one.settings.queues}
+        numbers = {one.group_of(partition) for one in topics.values() for partition in range(one.partitions)}
+        asked = {one: name for one in sorted(numbers) if self._host.groups[one].level >= levels.SEPARATE_CONSUMERS}
+        if not asked:
+            return None
+        sets = [one for one in (await self._fence.query(SETTLED, asked, QUERY_S)).all() if one.topic in topics]
+        started = {(one.topic, one.partition, 0): one for one in sets if not one.unstarted}
+        for row in (await self._fence.query(CURSORS, cursor_queries(self._topics, name, started), QUERY_S)).all():
+            if started[row.topic, row.partition, 0].workers or not any(map(is_used, row.cursors.values())):
+                return topics[row.topic].name
+        return None
 
     @property
     def _topics(self) -> Topics:

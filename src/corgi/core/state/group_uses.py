@@ -6,7 +6,7 @@ The two kinds keep their progress apart, in a settled set and in cursors. Under 
 from __future__ import annotations
 
 from corgi.base.errors import CorgiError
-from corgi.core.state.cursors import Cursors
+from corgi.core.state.cursors import Cursor, Cursors
 from corgi.core.state.index import PartitionLog
 from corgi.core.state.settled_sets import SettledSets
 from corgi.core.state.settlement_records import SettledKey
@@ -18,9 +18,14 @@ def has_workers_state(sets: SettledSets, key: SettledKey) -> bool:
     return settled is not None and not settled.unstarted
 
 
+def is_used(cursor: Cursor) -> bool:
+    """Return whether a subscriber owns a cursor, or has committed an offset in it."""
+    return bool(cursor.member) or cursor.offset >= 0
+
+
 def has_offsets(cursors: Cursors, key: SettledKey) -> bool:
     """Return whether a group's subscribers have been assigned a partition, or have committed an offset in it."""
-    return any(cursor.member or cursor.offset >= 0 for cursor in cursors.in_partition(*key).values())
+    return any(map(is_used, cursors.in_partition(*key).values()))
 
 
 def has_other_groups(sets: SettledSets, cursors: Cursors, log: PartitionLog, group: str) -> bool:
@@ -44,7 +49,10 @@ def check_subscriber(sets: SettledSets, cursors: Cursors, key: SettledKey) -> No
     """Raise CorgiError "inconsistent-protocol" if a group has queue workers, or only their state."""
     settled = sets.find(key)
     if settled is not None and (settled.workers or not (settled.unstarted or has_offsets(cursors, key))):
-        text = (
-            f"the consumer group {key.group!r} has queue workers in this topic, so a subscriber would repeat its jobs"
-        )
-        raise CorgiError("inconsistent-protocol", f"{text}; give it another group name")
+        raise beside_workers(key.group, "this topic")
+
+
+def beside_workers(group: str, where: str) -> CorgiError:
+    """Return the refusal of a subscriber."""
+    text = f"the consumer group {group!r} has queue workers in {where}, so a subscriber would repeat its jobs"
+    return CorgiError("inconsistent-protocol", f"{text}; give it another group name")

@@ -461,10 +461,9 @@ def _owner(state: GroupState, body: Buffer) -> Verdict:
     coordinators = state.cursors.coordinators
     if coordinators.refuses(wanted.group, wanted.term):
         return _DEPOSED_COORDINATOR
-    is_native_member = wanted.member and not wanted.beside_pending  # Kafka's clients keep the rules of their protocol
     try:
         if (
-            is_native_member
+            wanted.member
             and state.level >= levels.SEPARATE_CONSUMERS
             and state.partitions[key.topic, key.partition].settings.queues
         ):

@@ -388,6 +388,12 @@ class ClassicGroup:
             self._remove(self.members[name], now)
         return fault
 
+    def expel(self, name: str, now: float) -> None:
+        """Remove a member that must not read its assignment."""
+        if (member := self.members.get(name)) is not None:
+            self._responses.withdraw_assignment(member, Fault.UNKNOWN_MEMBER)
+            self._remove(member, now)
+
     def may_commit(self, name: str, instance: str, generation: int, now: float, *, in_transaction: bool = False) -> int:
         """Return 0 if a member, or a non-member (no id, negative generation), may commit; otherwise an error number."""
         if generation < 0 and not name and not instance:

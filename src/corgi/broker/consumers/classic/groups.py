@@ -29,6 +29,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import error_number_of
 from corgi.core.state.consumer_groups import ABSENT
+from corgi.core.state.group_uses import beside_workers
 
 NAME_MAX = 249
 CLIENT_MAX = 200  # characters of the client id that are used in a member id
@@ -59,14 +60,19 @@ class ClassicGroups(Service):
         """Wait for the rebalance. Like the other requests, it raises CorgiError for a refusal outside the group."""
         term = await self._terms.attend_after_resets(name, client)
         _check(request)
+        topics = [topic for _, subscription in request.protocols[:1] for topic in topics_wanted(subscription)]
+        worked = await term.owners.with_workers(name, topics)
+        term = await self._terms.attend_after_resets(name, client)
         if not request.member and self._follows_native_members(term, name):
             if (ahead := await term.owners.with_ranges(name)) is not None:
                 topic, partition = ahead
                 raise finished_ahead(name, self._host.meta.topics.by_id[topic].name, partition)
             term = await self._terms.attend_after_resets(name, client)
         coordinated = self.find(term, name)
-        topics = [topic for _, subscription in request.protocols[:1] for topic in topics_wanted(subscription)]
-        if (conflict := self._shares.conflict(term, name, topics)) is not None:
+        conflict = self._shares.conflict(term, name, topics)
+        if conflict is None and worked is not None:
+            conflict = beside_workers(name, worked)
+        if conflict is not None:
             if coordinated is not None and request.member:
                 coordinated.group.leave(request.member, request.instance, self._host.clock.now())
                 self._mark(coordinated)
@@ -255,6 +261,9 @@ class ClassicGroups(Service):
             coordinated.transfers.begin(group.generation, self._assigned(group))
         if coordinated.transfers.left and not group.occupied:
             coordinated.transfers.begin(group.generation, ())  # a retry could create a cursor after a deletion
+        while coordinated.transfers.refused and coordinated.transfers.tried:
+            group.expel(coordinated.transfers.refused.pop(), now)  # workers started after it joined
+            self._mark(coordinated)
         coordinated.transfers.again(now)
         coordinated.transfers.submit(TRANSFERS_PER_TURN)
         if coordinated.transferring and coordinated.transfers.tried:

@@ -8,6 +8,7 @@ Invariant: each callback is called exactly once, by ``release`` or by ``fail``.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from corgi.broker.consumers.classic.member import Joined, Member, OnJoined, OnSynced, Synced
@@ -60,6 +61,15 @@ class PendingResponses:
             done(Synced(error))
 
         self._waiting.append(_Response(0, False, None, lambda: refuse(error), refuse))
+
+    def withdraw_assignment(self, member: Member, error: int) -> None:
+        """Replace a member's SyncGroup responses that wait for transfers by an error."""
+        self._waiting = [
+            _Response(0, False, member, partial(one.refuse, error), one.refuse)
+            if one.member is member and one.transfers
+            else one
+            for one in self._waiting
+        ]
 
     def release(self, saved: int, now: float, *, transferring: bool) -> list[Member]:
         """Send the responses that are ready. Return the members whose session timers restart."""

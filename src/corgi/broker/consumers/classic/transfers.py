@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 
 from corgi.base.errors import CONSUMER_FENCED, NO_QUORUM, OVERLOADED, TIMEOUT, TRANSACTION_IN_PROGRESS, CorgiError
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.classic.member import NEVER
+from corgi.broker.consumers.classic.member import NEVER, Fault
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import error_number_of
@@ -43,7 +43,10 @@ def owns(cursor: Cursor, member: str, generation: int) -> bool:
 
 
 class Transfers:
-    """The transfers of one group. ``changed`` is called after each outcome. ``left`` has the remaining units."""
+    """The transfers of one group. ``changed`` is called after each outcome. ``left`` has the remaining units.
+
+    ``refused`` has the members that were assigned a partition of the group's queue workers.
+    """
 
     def __init__(self, host: ServiceHost, name: str, owners: Owners, changed: Callable[[], None]) -> None:
         self._host = host
@@ -55,6 +58,7 @@ class Transfers:
         self._in_flight = 0
         self._round = 0
         self.left: dict[Unit, str] = {}
+        self.refused: list[str] = []
         self.retry_at = NEVER
 
     @property
@@ -72,6 +76,7 @@ class Transfers:
         self._round += 1
         self._generation = generation
         self.left = dict(wanted)
+        self.refused = []
         self._queue = deque(self.left)
         self._in_flight = 0
         self.retry_at = NEVER
@@ -110,6 +115,8 @@ class Transfers:
         error = await error_number_of(self._owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
         if begun == self._round:
             self._in_flight -= 1
+            if error == Fault.INCONSISTENT_PROTOCOL:
+                self.refused.append(member)
             self._decided(unit, error)
             self._changed()
 
@@ -118,5 +125,5 @@ class Transfers:
             self._queue.append(unit)
         elif error in _LATER:
             self.retry_at = min(self.retry_at, self._host.clock.now() + RETRY_S)
-        else:  # transferred, or the partition was deleted
+        else:  # transferred or refused, or the partition was deleted
             self.left.pop(unit, None)
