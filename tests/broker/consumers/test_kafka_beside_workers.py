@@ -1,7 +1,7 @@
 """Kafka's consumers cannot read a topic in the consumer group of its queue workers, since both would get every job."""
 
 import pytest
-from tests.broker.consumers.test_group_kinds import GROUP, REFUSED, KindsCluster
+from tests.broker.consumers.kinds_cluster import GROUP, REFUSED, KindsCluster
 
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers.classic.member import Sync
