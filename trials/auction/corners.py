@@ -66,7 +66,10 @@ async def reused_buffers(mq, t: str, kind: str) -> None:
         for n in b"345":
             buffer[0], headers["n"] = n, bytes([n])
             tx.publish(t, buffer, key="k", headers=headers)
-    check(t, [m.value + m.header("n") async for m in mq.replay(t)], [b"%d%d" % (n, n) for n in range(6)])
+    await mq.publish_many(
+        t, (corgi.Message(key=b"k", value=buffer, headers=(("n", bytes(buffer)),)) for buffer[0] in b"678")
+    )
+    check(t, [m.value + m.header("n") async for m in mq.replay(t)], [b"%d%d" % (n, n) for n in range(9)])
 
 
 async def failed_attempt(mq, t: str, kind: str) -> None:

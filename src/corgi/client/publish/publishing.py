@@ -34,6 +34,7 @@ from corgi.client.publish.gathering import Gatherer
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import publish_once
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
+from corgi.client.publish.snapshots import snapshot
 from corgi.client.publish.timers import Timer, Timers
 from corgi.client.publish.together import TimedMessage, Timing, publish_together, timing_of
 from corgi.client.trace_context import current_trace, with_current_trace
@@ -576,7 +577,7 @@ def _chunks(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
         return
     chunk: list[Item] = []
     for item in items:
-        chunk.append(item)
+        chunk.append(item if type(item) is bytes else snapshot(item))  # a generator may change it when it continues
         if len(chunk) == size:
             yield chunk
             chunk = []
