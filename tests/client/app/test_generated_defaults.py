@@ -58,11 +58,11 @@ class Named(TypedDict):
     ("annotation", "data", "paths"),
     [
         (Refund, b'{"cents":1}', [("id",), ("at",)]),
-        (Refund, b'{"cents":1,"refundId":"%s"}' % uuid4().hex.encode(), [("at",)]),
+        (Refund, b'{"cents":1,"refundId":"%s"}' % (b"a" * 32), [("at",)]),
         (list[Line | None], b'[null,{"cents":1,"id":"a"},{"cents":1}]', [(2, "id")]),
         (dict[int, Line], b'{"7":{"cents":1}}', [("7", "id")]),
         (pydantic.RootModel[list[Line]], b'[{"cents":1}]', [("root", 0, "id")]),
-        (list[Renamed], b'[{"lineId":"%s"},{}]' % uuid4().hex.encode(), [(1, "line_id")]),
+        (list[Renamed], b'[{"lineId":"%s"},{}]' % (b"a" * 32), [(1, "line_id")]),
         (Attributes, b"{}", [("id",)]),
         (Pair, b'[1,{"cents":1}]', [(1, "id")]),
         (Named, b'{"other":1,"line":{"cents":1},"number":1}', [("line", "id")]),
