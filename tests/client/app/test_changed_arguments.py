@@ -4,12 +4,14 @@ import asyncio
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 
 import attrs
 import msgspec
 import pydantic
 import pytest
 from app_support import Order, app_of, working
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import corgi
 from corgi.client.flows.replay.changed_arguments import unchanged
@@ -41,6 +43,24 @@ class Row:
     pk = _get_pk_val = None
 
 
+class Base(DeclarativeBase):
+    pass
+
+
+class Invoice(Base):
+    __tablename__ = "invoices"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+@dataclass
+class Agent:
+    name: str
+
+    @cached_property
+    def client(self):
+        return threading.Lock()
+
+
 def cycle():
     items = []
     items.append(items)
@@ -60,6 +80,8 @@ def cycle():
         (lambda: Model(items=[1]), lambda one: one.items.pop()),
         (lambda: [threading.Lock()], list.clear),
         (Row, lambda one: setattr(one, "pk", 1)),
+        (Invoice, Session().add),
+        (lambda: [[number] for number in range(3000)], list.pop),
         (cycle, lambda one: one.append(1)),
     ],
 )
@@ -80,6 +102,14 @@ def test_services_are_passed_as_they_are_and_may_change(is_shared):
         own[0].calls += 1
         assert own[1]["lock"] is lock
     assert client.calls == 1
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_cached_client_and_row_with_its_own_key_are_no_changes(is_shared):
+    with unchanged("step", (Agent("ada"), row := Invoice(id=1)), is_shared=is_shared) as own, Session() as session:
+        assert not own[0].client.locked()
+        assert own[1] is row
+        session.add(row)
 
 
 @pytest.mark.parametrize("branches", [1, 2])

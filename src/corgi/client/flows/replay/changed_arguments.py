@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from copy import deepcopy
 from enum import Enum
 from functools import lru_cache
+from itertools import islice
 from typing import Any, NamedTuple
 
 from corgi.client.flows.replay.transactions import UnreplayableError
@@ -25,11 +26,17 @@ _FIELD_TABLES = ("__dataclass_fields__", "__struct_fields__", "__pydantic_fields
 Arguments = tuple[Any, ...]
 
 
-class _Outline(NamedTuple):
-    """``contents`` has the type and the members of each examined object. ``leaves`` has all others, by their ``id``."""
+class _Snapshot(NamedTuple):
+    """``members`` has each examined object with its members, and ``rows`` each ORM row and whether it lacks its key."""
 
-    contents: list[object]
-    leaves: dict[int, object]
+    members: dict[int, tuple[object, list[object]]]
+    rows: list[tuple[object, bool]]
+
+    def is_current(self) -> bool:
+        with suppress(Exception):  # two different arrays have no truth value
+            has_members = all(_members_of(value) == members for value, members in self.members.values())
+            return has_members and all(_lacks_key(row) == lacked for row, lacked in self.rows)
+        return False
 
 
 def unchanged(name: str, arguments: Arguments, *, is_shared: bool) -> AbstractContextManager[Arguments]:
@@ -45,7 +52,7 @@ def unchanged(name: str, arguments: Arguments, *, is_shared: bool) -> AbstractCo
 @contextmanager
 def _unchanged(name: str, arguments: Arguments, *, is_shared: bool) -> Iterator[Arguments]:
     own = tuple(map(_copy_of, arguments)) if is_shared else arguments
-    before = [_outline_of(one).contents for one in own]
+    before = list(map(_snapshot_of, own))
     try:
         yield own
     except Exception:
@@ -54,56 +61,60 @@ def _unchanged(name: str, arguments: Arguments, *, is_shared: bool) -> Iterator[
     _check(name, own, before)
 
 
-def _check(name: str, arguments: Arguments, before: list[list[object]]) -> None:
-    for number, (argument, contents) in enumerate(zip(arguments, before, strict=True), 1):
-        if not _are_equal(_outline_of(argument).contents, contents):
+def _check(name: str, arguments: Arguments, before: list[_Snapshot]) -> None:
+    for number, (argument, snapshot) in enumerate(zip(arguments, before, strict=True), 1):
+        if not snapshot.is_current():
             text = f"the step {name!r} has changed its argument {number} ({type(argument).__name__})"
             hint = "let the step change a copy, and return what the flow needs"
             raise UnreplayableError("invalid-step", f"{text}, and a replay would lack that change", hint=hint)
 
 
-def _are_equal(first: list[object], second: list[object]) -> bool:
-    with suppress(Exception):  # two different arrays have no truth value
-        return first == second
-    return False
-
-
 def _copy_of(argument: object) -> object:
+    """Copy the examined objects, and share all others."""
+    examined, shared = _snapshot_of(argument).members, {id(argument): argument}
+    for _, members in examined.values():
+        if not _SCALARS.issuperset(map(type, members)):
+            shared.update(zip(map(id, members), members, strict=True))
+    for one in examined:
+        shared.pop(one, None)
     with suppress(Exception):  # its class refuses to be copied
-        return deepcopy(argument, _outline_of(argument).leaves)
+        return deepcopy(argument, shared)
     return argument
 
 
-def _outline_of(argument: object) -> _Outline:
-    outline, waiting, examined = _Outline([], {}), deque([argument]), dict[int, int]()
-    while waiting:
+def _snapshot_of(argument: object) -> _Snapshot:
+    snapshot, waiting = _Snapshot({}, []), deque([argument])
+    while waiting and len(snapshot.members) < OBJECTS_MAX:
         value = waiting.popleft()
-        if id(value) in examined:
-            outline.contents.append(examined[id(value)])
-        elif len(examined) < OBJECTS_MAX and (members := _members_of(value)) is not None:
-            examined[id(value)] = len(examined)
+        if id(value) in snapshot.members:
+            continue
+        if (members := _members_of(value)) is None:
+            if hasattr(type(value), "_get_pk_val") or "_sa_instance_state" in getattr(value, "__dict__", ()):
+                snapshot.rows.append((value, _lacks_key(value)))
+        elif not _holds_service(value, members):
+            snapshot.members[id(value)] = value, members
             if not _SCALARS.issuperset(map(type, members)):
-                waiting += [one for one in members if type(one) not in _SCALARS]
-                members = [one if type(one) in _SCALARS else ... for one in members]
-            outline.contents.append((type(value), members))
-        else:
-            outline.leaves[id(value)] = value
-            outline.contents.append((value, _lacks_key(value)))
-    return outline
+                waiting += islice((one for one in members if type(one) not in _SCALARS), OBJECTS_MAX)
+    return snapshot
 
 
 def _members_of(value: Any) -> list[object] | None:
-    """Return None unless it is plain data."""
+    """Return None unless it is a container or a record."""
     kind: Any = type(value)
     if kind in _COLLECTIONS or isinstance(value, tuple):
         return list(value)
     if kind in _MAPPINGS:
         return [*value, *value.values()]
-    if (fields := _fields_of(kind)) is None:
-        return None
-    members = [getattr(value, field, None) for field in fields]
+    return None if (fields := _fields_of(kind)) is None else [getattr(value, field, None) for field in fields]
+
+
+def _holds_service(value: Any, members: list[object]) -> bool:
+    """Return whether it is a record with a service. One that the step creates and caches does not count as a change."""
+    kind: Any = type(value)
+    if _fields_of(kind) is None:
+        return False
     others = [*getattr(value, "__dict__", {}).values(), *(getattr(value, "__pydantic_private__", None) or {}).values()]
-    return None if any(map(_is_service, members + others)) else members
+    return any(map(_is_service, members + others))
 
 
 @lru_cache(maxsize=1024)
@@ -124,6 +135,9 @@ def _has_identity(kind: Any) -> bool:
     return bool(kind.__eq__ is object.__eq__)
 
 
-def _lacks_key(value: Any) -> bool:
-    """Return whether it is a Django model that was never saved."""
-    return hasattr(type(value), "_get_pk_val") and value.pk is None
+def _lacks_key(row: Any) -> bool:
+    """Return whether a row of Django or SQLAlchemy is new, and will get its key from the database."""
+    if hasattr(type(row), "_get_pk_val"):
+        return row.pk is None
+    state = row._sa_instance_state
+    return bool(state.transient and None in state.mapper.primary_key_from_instance(row))
