@@ -16,6 +16,7 @@ from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
 from corgi.client.app.app import wrap_submits
 from corgi.client.app.declarations import is_function_of
+from corgi.client.app.link import cluster_or_fixture
 from corgi.client.arguments import (
     Headers,
     as_bytes,
@@ -133,6 +134,7 @@ __all__ = [
     "check_url",
     "checked_stats",
     "claim_renewal",
+    "cluster_or_fixture",
     "connect_with_memory",
     "consumer_groups",
     "continuing",

@@ -56,6 +56,22 @@ def test_fixture_runs_committed_jobs_and_those_that_they_submit(corgi_embedded, 
     assert ship.sync.job(rolled_back).status().state == "unknown"
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_relay_sends_to_the_fixture(corgi_embedded, engine, monkeypatch, unused_tcp_port, is_async):
+    monkeypatch.setenv("CORGI_CLUSTER", f"127.0.0.1:{unused_tcp_port}")
+    async with corgi_embedded.connect() as mq:
+        await mq.topics.create("orders")
+        if is_async:
+            database = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+            async with AsyncStoredOutbox(database, TABLE, producer="shop") as relaying, database.begin() as transaction:
+                await relaying.publish(transaction, "orders", b"fig")
+            await database.dispose()
+        else:
+            with StoredOutbox(engine, TABLE, producer="shop") as outbox, engine.begin() as connection:
+                outbox.publish(connection, "orders", b"fig")
+        assert [message.value async for message in mq.replay("orders")] == [b"fig"]
+
+
 async def test_asynchronous_outbox(corgi_embedded, engine):
     app = corgi.App("shop")
 

@@ -121,3 +121,8 @@ class Link:
 
 
 Link.default = Link()
+
+
+def cluster_or_fixture(servers: str | Connecting | None) -> str | Connecting | None:
+    """Return the broker of a running test in place of None, which means the environment's cluster."""
+    return Link.forced._connecting() if servers is None and Link.forced is not None else servers

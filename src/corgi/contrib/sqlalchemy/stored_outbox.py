@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 import sqlalchemy as sa
 
 from corgi import CorgiError
-from corgi._internal import OutboxJobOptions, OutboxValue
+from corgi._internal import OutboxJobOptions, OutboxValue, cluster_or_fixture
 from corgi.contrib.jobs import Connection, ProcessClient
 from corgi.contrib.jobs.connection import ChooseCluster, Cluster
 from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flushed_connection
@@ -72,7 +72,8 @@ class StoredOutbox:
         with self._engine.connect() as connection:
             self._table.open(connection)
         if self._relays and self._relay is None:
-            self._relay = ThreadedRelay(ProcessClient(self._servers, self._connect), self._begin, self._table.producer)
+            client = ProcessClient(cluster_or_fixture(self._servers), self._connect)
+            self._relay = ThreadedRelay(client, self._begin, self._table.producer)
 
     def close(self) -> None:
         """Send the committed messages, for up to 5 s, and stop the relay. Another relay sends any that remain."""
@@ -200,8 +201,10 @@ class AsyncStoredOutbox:
         """Like `StoredOutbox.start`."""
         async with self._engine.connect() as connection:
             await connection.run_sync(self._table.open)
-        if self._cluster is not None and self._relay is None:
-            self._relay = Relay(self._cluster, self._transact, self._table.producer)
+        if (cluster := self._cluster) is not None and self._relay is None:
+            if (servers := cluster_or_fixture(self._servers)) is not self._servers:
+                cluster = Connection(servers, cluster.options)
+            self._relay = Relay(cluster, self._transact, self._table.producer)
 
     async def close(self) -> None:
         """Like `StoredOutbox.close`."""
