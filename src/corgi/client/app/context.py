@@ -12,6 +12,7 @@ from uuid import uuid4
 from corgi.base.errors import CorgiError
 from corgi.client.app.operations import StepArguments
 from corgi.client.arguments import Duration, Headers, Time
+from corgi.client.flows.replay.unawaited import step_call
 from corgi.client.messages import Message
 lazy from corgi.base import flows
 lazy from corgi.client.app.mailbox import Values
@@ -115,6 +116,7 @@ class Context:
     ) -> R: ...
     @overload
     async def step(self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]) -> R: ...
+    @step_call
     async def step(self, name: str, work: Callable[[*A], Any], *arguments: *A, **options: Unpack[StepArguments]) -> Any:
         """Call `work(*arguments)` and store its value or its exception, unless one is stored.
 
@@ -154,6 +156,7 @@ class Context:
         *arguments: *A,
         **options: Unpack[StepArguments],
     ) -> R: ...
+    @step_call
     async def transaction(
         self,
         name: str,
@@ -168,6 +171,7 @@ class Context:
         """
         return await self._operations.transaction(name, database, work, arguments, options, self.idempotency_key(name))
 
+    @step_call
     async def call(
         self,
         name: str,
@@ -201,6 +205,7 @@ class Context:
     async def call_all(
         self, name: str, function: Callee[V, R], items: Items[V], *, priority: int | None = None, return_failures: bool
     ) -> list[R | JobFailed]: ...
+    @step_call
     async def call_all(
         self,
         name: str,
@@ -224,6 +229,7 @@ class Context:
         call = _list_of(function, items, priority)
         return await self._operations.call(name, function, call, raises=not return_failures)
 
+    @step_call
     async def race(self, name: str, /, **branches: Awaitable[R]) -> tuple[str, R]:
         """Run branches until one ends, cancel the others, and return the winner's keyword and value.
 
@@ -236,6 +242,7 @@ class Context:
         """
         return await races.race(self._flow(name), name, branches)
 
+    @step_call
     async def sleep(self, name: str, duration: Duration) -> None:
         """Wait for up to five years, counted from the first attempt that has come here."""
         sleep_ms = partial(duration_ms, duration, "the duration of a sleep")
@@ -244,11 +251,13 @@ class Context:
         else:
             await waits.sleep(flow, name, sleep_ms)
 
+    @step_call
     async def sleep_until(self, name: str, time: Time) -> None:
         """Wait until an aware datetime within five years. The first attempt that has come here decides the time."""
         if (flow := self._flow(name)) is not None:
             await waits.sleep(flow, name, partial(left_ms, flow, time, "the end of a sleep"))
 
+    @step_call
     async def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
         """Return the first value that `SubmittedJob.send` has sent under this name, before or during the wait.
 
@@ -288,12 +297,14 @@ class Context:
         """
         return Saga(self._operations)
 
+    @step_call
     async def patched(self, name: str) -> bool:
         """Return False if the flow had passed this point before the function had this call, and otherwise True."""
         with as_final:
             flow = self._flow(step_name(name))
         return flow is None or await patches.patched(flow, name)
 
+    @step_call
     async def continue_as_new(self, *argument: object) -> NoReturn:
         """End the function, and run it again with this argument and without stored steps.
 
@@ -307,6 +318,7 @@ class Context:
             raise StepError("invalid-step", text, hint="declare it with @app.job(continues=True), and submit it")
         await lives.continue_as_new(flow, child_of(self._continuing, argument, None).jobs[0])
 
+    @step_call
     async def add_name(self, name: str) -> None:
         """Give this job a further name, for `Function.named`. This is a step.
 

@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.app.operations import Callee
 from corgi.client.arguments import Duration, Headers, as_bytes, header_list, seconds
 from corgi.client.blocking.generated.submitted_job import SubmittedJob as BlockingJob
+from corgi.client.flows.replay.unawaited import submit_call
 from corgi.client.messages import Message
 from corgi.client.pages import Page
 from corgi.client.results.job import JobStatus, SubmittedJob
@@ -96,6 +97,7 @@ class Function(Callee[*A, R]):
         own_name: str = getattr(self, "__qualname__", self.topic)
         return next((name for name, value in names.copy().items() if value is self), own_name)
 
+    @submit_call
     async def submit(self, *argument: *A, **options: Unpack[SubmitOptions]) -> SubmittedJob[R]:
         """Store a job, and return its handle. The options are those of `Corgi.submit`.
 
@@ -112,6 +114,7 @@ class Function(Callee[*A, R]):
 
         return await self._send(submit, options.get("timeout"), options=options)
 
+    @submit_call
     async def submit_in(self, transaction: Any, /, *argument: *A, **options: Unpack[OutboxJobOptions]) -> str:
         """Insert a job into the app's outbox, and return its ID for `job`. This needs no cluster.
 
@@ -130,6 +133,7 @@ class Function(Callee[*A, R]):
         with self._app._sending(self.topic):
             return cast("str", await outbox.submit(transaction, self.topic, value, **options))
 
+    @submit_call
     async def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Submit a job and return its result, like `Corgi.request`. The job is cancelled if this call fails."""
         value, decode = self._signature.encode(argument), self._signature.result.decode
@@ -139,6 +143,7 @@ class Function(Callee[*A, R]):
         )
         return result
 
+    @submit_call
     async def submit_batch(
         self: Function[V, R],
         items: Iterable[V | tuple[Key, V] | Message[V]],
@@ -390,12 +395,15 @@ class FunctionJob(SubmittedJob[R]):
         async for status in (await self._connected()).follow(timeout):
             yield status
 
+    @submit_call
     async def cancel(self) -> bool:
         return await (await self._connected()).cancel()
 
+    @submit_call
     async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
         return await (await self._connected()).send(name, value, dedup_id=dedup_id)
 
+    @submit_call
     async def send_in(self, transaction: Any, name: str, value: object, /, *, dedup_id: str | None = None) -> None:
         """Like `send`, through the app's outbox, with the errors of `Function.submit_in`."""
         outbox = checked_outbox(self._app.outbox, is_async=True, call="send_in")

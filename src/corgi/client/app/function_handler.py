@@ -22,6 +22,7 @@ from corgi.client.flows.replay.following import running_job
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.steps import Steps, Worker
 from corgi.client.flows.replay.transactions import watch_attempt
+from corgi.client.flows.replay.unawaited import noted_calls, refuse_dropped
 from corgi.client.hosts.contexts import with_locale
 from corgi.client.messages import Message
 
@@ -47,6 +48,7 @@ class FunctionHandler:
         if self._continuing is None:
             self._newer.check(job, job)
         running_job.set(job)  # each attempt has a context of its own
+        noted_calls.set(set())
         if (job.attempt > 1 or job.headers) and needs_admission(job, self._policy):
             return self._if_admitted(attempt, job, threads)
         if self._signature.context_name or self._hooks.on_loop or self._hooks.in_place:
@@ -55,6 +57,7 @@ class FunctionHandler:
         return self._start(attempt, threads, self._arguments(job, context), context)
 
     def encode(self, returned: object) -> bytes | None:
+        refuse_dropped()
         encoded = self._signature.result.encode(returned)
         return None if returned is None else encoded
 

@@ -12,6 +12,7 @@ from typing import Any, Generic, NamedTuple, TypedDict, TypeVar, TypeVarTuple
 
 from corgi.client.arguments import Duration, Headers
 from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
+from corgi.client.flows.replay.unawaited import refuse_dropped
 from corgi.client.messages import Message
 lazy from corgi.base.flows import Entry
 lazy from corgi.client.app.step_types import INFERRED, type_of_step, value_type
@@ -71,6 +72,7 @@ class Operations(NamedTuple):
             raise StepError("invalid-step", f"{name!r} is inside the step {outer!r}", hint=hint)
         if asyncio.get_running_loop() is not self.attempt.loop:
             raise StepError("invalid-step", f"{name!r} is in another event loop", hint="use job.sync in a thread")
+        refuse_dropped()
         return self.attempt.flow()
 
     async def step(
@@ -86,7 +88,9 @@ class Operations(NamedTuple):
 
         async def run() -> Any:
             with self._unchanged(name, arguments) as own:
-                return await self._run(name, partial(work, *own), in_thread)
+                returned = await self._run(name, partial(work, *own), in_thread)
+            refuse_dropped()
+            return returned
 
         flow = self.flow(name)
         return await (run() if flow is None else tries.step(flow, name, type_, run, options, action))
@@ -115,6 +119,7 @@ class Operations(NamedTuple):
 
         async def run() -> None:
             await self._run(name, work, in_thread)
+            refuse_dropped()
 
         flow = self.flow(name)
         await (run() if flow is None else tries.step(flow, name, value_type(None), run, NO_OPTIONS))

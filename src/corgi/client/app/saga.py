@@ -14,6 +14,7 @@ from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.sagas import Action, OpenSaga
 from corgi.client.flows.replay.step_work import InThread
 from corgi.client.flows.replay.threads import Caller
+from corgi.client.flows.replay.unawaited import step_call
 from corgi.client.flows.requests import step_name
 from corgi.client.publish.publishing import Key
 
@@ -68,6 +69,7 @@ class Saga:
         undo: Callable[[*A], object],
         **options: Unpack[StepArguments],
     ) -> R: ...
+    @step_call
     async def step[*A](
         self,
         name: str,
@@ -79,6 +81,7 @@ class Saga:
         """Like `Context.step`. `undo` becomes the step "undo NAME", unless the only try has raised a final error."""
         return await self._step(name, work, arguments, undo, options, None)
 
+    @step_call
     async def call[*A, R](
         self, name: str, function: Callee[*A, R], *argument: *A, undo: Callee[*A, Any], key: Key = None
     ) -> R:

@@ -33,6 +33,7 @@ from corgi.client.flows.replay.flow import Flow, Operation
 from corgi.client.flows.replay.step_work import InThread
 from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.tries import NO_OPTIONS, StepOptions, Tries
+from corgi.client.flows.replay.unawaited import refuse_dropped
 from corgi.client.flows.requests import check_size
 from corgi.client.value_types import ValueType
 from corgi.client.values.supplements import supplement_of
@@ -102,11 +103,15 @@ def prepared(
 
     def bound(connection: object) -> Any:
         with arguments() as own:
-            return start(connection, *own)
+            returned = start(connection, *own)
+        refuse_dropped()
+        return returned
 
     async def bound_async(connection: object) -> Any:
         with arguments() as own:
-            return await start(connection, *own)
+            returned = await start(connection, *own)
+        refuse_dropped()
+        return returned
 
     return database, bound_async if database.is_async else bound
 
