@@ -24,8 +24,8 @@ from corgi.wire.tls_messages import DescribeTlsReply
 
 # These stand for something that is running in a client, or are interfaces. Any other class must be a value.
 HANDLES = {
-    "Atomic", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt", "Prepared",
-    "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
+    "Atomic", "Connecting", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt",
+    "Prepared", "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
     "BlockingFunctionJob", "FunctionJob", "BlockingSaga", "Saga", "CheckpointTable", "StepDatabase",
     "App", "AsyncFunction", "BlockingContext", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",

@@ -67,7 +67,8 @@ async def test_saga_stays_open_for_the_corrected_code(app):
             await saga.step("pay", note, "pay", undo=note)
 
     async with working(app):
-        assert "never awaited" in (await failure_of(job := await book.submit())).error
+        job = await book.submit()
+        assert "never awaited" in (await failure_of(job)).error
         forgets = False
         await (await app.client()).dead_letters(book.topic, group="workers").retry()
         await job.result()
@@ -83,7 +84,8 @@ async def test_step_that_drops_a_submit_is_not_stored(app, other):
         await job.step("notify", notify)
 
     async with working(app):
-        assert "never awaited" in (await failure_of(job := await forgets.submit())).error
+        job = await forgets.submit()
+        assert "never awaited" in (await failure_of(job)).error
         assert "succeeded" not in [step.state for step in (await job.status()).steps]
 
 
