@@ -16,6 +16,7 @@ from fake_connection import Connection
 from memory_cluster import Cluster
 
 GROUP = "mail"
+OWNERS = ("native", "consumer", "classic")  # the kinds that own partitions
 LISTED_AS = {"native": "consumer", "consumer": "consumer", "classic": "classic", "share": "share"}
 SETTINGS = {"share.delivery.count.limit": "7", "share.auto.offset.reset": "earliest"}
 REFUSED = "inconsistent-protocol"

@@ -5,14 +5,13 @@ from __future__ import annotations
 from itertools import permutations
 
 import pytest
-from tests.broker.consumers.kinds_cluster import GROUP, REFUSED, SETTINGS, KindsCluster
+from tests.broker.consumers.kinds_cluster import GROUP, OWNERS, REFUSED, SETTINGS, KindsCluster
 
 from corgi.broker.election import leadership
 from corgi.wire import group_messages as g
 
 pytestmark = pytest.mark.long
 
-OWNERS = ("native", "consumer", "classic")  # the kinds that own partitions
 PAIRS = list(permutations((*OWNERS, "share"), 2))
 
 with_share = pytest.mark.parametrize(("first", "second"), [pair for pair in PAIRS if "share" in pair])
