@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from contextlib import suppress
+from weakref import WeakSet
 
 import pytest
 from app_support import app_of, working
@@ -91,14 +92,16 @@ async def test_step_that_drops_a_submit_is_not_stored(app, other):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 async def test_calls_that_are_stored_or_passed_on_are_not_refused(app, other):
-    tasks = []
+    tasks, calls = [], WeakSet()
 
     async def late(call):
+        calls.add(call)
         await asyncio.sleep(10)
         await call
 
     async def loser(job):
         call = job.call("never", other)
+        calls.add(call)
         await job.sleep("long", "1d")
         await call
 
@@ -106,6 +109,7 @@ async def test_calls_that_are_stored_or_passed_on_are_not_refused(app, other):
     async def right(job: corgi.Context) -> list[int]:
         await job.race("race", loser=loser(job), winner=job.sleep("short", "1s"))
         first, second = job.call("first", other), job.call("second", other)
+        calls.update((first, second))
         with suppress(TimeoutError):
             await asyncio.wait_for(late(other.submit()), 1)
         results = [await first, await second]
@@ -116,6 +120,8 @@ async def test_calls_that_are_stored_or_passed_on_are_not_refused(app, other):
     async with working(app):
         assert await (await right.submit()).result() == [1, 1]
         assert await (await tasks[-1]).result() == 1
+    for call in list(calls):  # or Python would warn of them during a later test
+        call.close()
 
 
 @pytest.mark.long
