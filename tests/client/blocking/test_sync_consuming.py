@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -12,6 +14,7 @@ import pytest
 import corgi
 from corgi import CorgiError
 from corgi.client.blocking.corgi import Delivered
+from corgi.client.blocking.loop_thread import LoopThread
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -191,3 +194,41 @@ def test_a_handler_that_raises_stop_iteration_has_failed(mq: corgi.sync.Corgi, n
             next(iter([]))
 
     assert mq.run(handler, name, group=name, start="earliest", stop=stop, backoff="1ms").failed == 1
+
+
+def test_replay_yields_the_messages_before_an_error(mq: corgi.sync.Corgi, name: str) -> None:
+    mq.topics.create(name, partitions=1)
+    mq.publish_many(name, [b"1", b"2", b"x"])
+    messages = mq.topic(name, int).replay()
+    assert [next(messages).value, next(messages).value] == [1, 2]
+    with pytest.raises(CorgiError, match="codec"):
+        next(messages)
+
+
+def test_threads_that_share_a_subscription_lose_nothing(
+    mq: corgi.sync.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(mq, name, 5)
+    mq.publish_many(name, [b"%d" % number for number in range(5, 10)])
+    with mq.subscribe(name, start="earliest") as messages, ThreadPoolExecutor(2) as pool:
+        eventually_sync(lambda: messages.statistics().position == {0: 10})
+        both_have_a_batch, call = threading.Barrier(2, timeout=PATIENCE_S), LoopThread.call
+
+        def call_together(*arguments: Any) -> Any:
+            batch = call(*arguments)
+            both_have_a_batch.wait()
+            return batch
+
+        with monkeypatch.context() as patch:
+            patch.setattr(LoopThread, "call", call_together)
+            found = list(pool.map(next, [messages] * 2))
+        mq.publish(name, b"10")
+        found += takewhile(lambda message: message.value != b"10", messages)
+    assert sorted(message.offset for message in found) == list(range(10))
+
+
+def test_closed_subscription_yields_nothing_more(mq: corgi.sync.Corgi, name: str) -> None:
+    fill(mq, name, 5)
+    with mq.subscribe(name, start="earliest") as messages:
+        next(messages)
+    assert list(messages) == list(messages.batches()) == []

@@ -5,7 +5,10 @@ Each call that settles a message costs a switch to the event loop's thread. A ba
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import groupby
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
@@ -43,26 +46,36 @@ class Subscription(SubscriptionForwarders[V], _ClosingIterator):
 
     def __init__(self, thread: LoopThread, subscription: AsyncSubscription[V]) -> None:
         super().__init__(thread, subscription)
-        self._messages: Iterator[Message[V]] = iter(())
+        self._messages: deque[Message[V]] = deque()  # several threads may add and take
         self.topic = subscription.topic
 
     def __next__(self) -> Message[V]:
         while True:
-            for message in self._messages:
-                return message
+            try:
+                return self._messages.popleft()
+            except IndexError:
+                pass
             batch = self._thread.call(self._subscription.next_batch, limits.UNLIMITED)
             if batch is None:
                 raise StopIteration
-            self._messages = iter(batch)
+            self._messages.extend(batch)
 
     def batches(self) -> Iterator[list[Message[V]]]:
         """Yield lists of messages as they were stored, each from one partition and in order."""
-        rest = list(self._messages)
-        if rest:
-            yield rest
+        rest: list[Message[V]] = []
+        with suppress(IndexError):
+            while True:
+                rest.append(self._messages.popleft())
+        for _, messages in groupby(rest, lambda message: message.partition):
+            yield list(messages)
         while (batch := self._thread.call(self._subscription.next_batch, limits.UNLIMITED)) is not None:
             if batch:
                 yield batch
+
+    def close(self) -> None:
+        """End the subscription and any iteration over it."""
+        self._thread.call_sync(self._subscription.close, limits.CLOSING)
+        self._messages.clear()
 
 
 class QueueReader(QueueReaderForwarders[V], _ClosingIterator):

@@ -39,18 +39,28 @@ class LoopThread:
         return self.calls.run(lambda: _called(function), limit)
 
     def iterate(self, items: AsyncIterator[T], chunk_size: int, limit: Limit = REQUESTS) -> Iterator[T]:
-        """Iterate over an asynchronous iterator, with one thread switch per chunk."""
+        """Iterate with one thread switch per chunk. An error is raised after the items before it."""
 
-        async def next_chunk() -> list[T]:
+        async def next_chunk() -> tuple[list[T], Exception | None]:
             chunk: list[T] = []
-            async for item in items:
-                chunk.append(item)
-                if len(chunk) == chunk_size:
-                    break
-            return chunk
+            try:
+                async for item in items:
+                    chunk.append(item)
+                    if len(chunk) == chunk_size:
+                        break
+            except Exception as error:
+                if not chunk:
+                    raise
+                return chunk, error
+            return chunk, None
 
-        while chunk := self.call(next_chunk, limit):
+        while True:
+            chunk, error = self.call(next_chunk, limit)
             yield from chunk
+            if error is not None:
+                raise error
+            if not chunk:
+                return
 
     def stop(self) -> None:
         """Have the loop stop and cancel its tasks, without waiting."""

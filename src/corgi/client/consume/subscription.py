@@ -55,6 +55,7 @@ class Subscription(Generic[V]):
         self._waiters: set[asyncio.Future[None]] = set()
         self._iterated = False  # a task is waiting for the next batch
         self._messages: Iterator[Message[V]] = iter(())
+        self._undecoded: list[Message[bytes]] = []  # the rest of a batch with a value that cannot be decoded
         self._closed = False
         self._yielded_at = shell.loop.time()
         itself = weakref.ref(self)  # so that an unreferenced subscription is collected and ends
@@ -78,7 +79,7 @@ class Subscription(Generic[V]):
             batch = await self.next_batch()
             if batch is None:
                 raise StopAsyncIteration
-            self._messages = iter(batch)
+            self._messages = iter([*self._messages, *batch])  # another task may have left some meanwhile
 
     async def batches(self) -> AsyncIterator[list[Message[V]]]:
         """Yield lists of messages as they were stored, each from one partition and in order."""
@@ -113,7 +114,7 @@ class Subscription(Generic[V]):
         """End the subscription and any iteration over it."""
         if not self._closed:
             self._closed = True
-            self._messages = iter(())
+            self._messages, self._undecoded = iter(()), []
             self._shell.core.consumer.unsubscribe(self._core)
             self._wake()
 
@@ -132,9 +133,14 @@ class Subscription(Generic[V]):
 
     async def next_batch(self) -> list[Message[V]] | None:
         """Return the messages of the next batch, possibly none, or None if the subscription is closed."""
+        if self._shell.loop.time() - self._yielded_at > YIELD_S:
+            await asyncio.sleep(0)  # before a batch is taken, because a cancellation would lose it
+            self._yielded_at = self._shell.loop.time()
         while True:
             if self._closed:
                 return None
+            if self._undecoded:
+                return self._decoded(self._undecoded)
             delivery = self._core.take()
             if delivery is not None:
                 break
@@ -142,15 +148,25 @@ class Subscription(Generic[V]):
                 raise self._core.error
             await self._next_delivery()
             self._yielded_at = self._shell.loop.time()
-        if self._shell.loop.time() - self._yielded_at > YIELD_S:
-            await asyncio.sleep(0)
-            self._yielded_at = self._shell.loop.time()
         messages = messages_of(self.topic, delivery)
         if len(messages) == 1 and messages[0].headers and retried_for(self.topic, messages[0]) is not None:
             return []  # a retry's copy, which is alone in its batch, is only for its consumer group
+        return self._decoded(messages)
+
+    def _decoded(self, messages: list[Message[bytes]]) -> list[Message[V]]:
+        """Decode up to the first invalid value, and keep the rest. If that is the first message, skip it and raise."""
         if self._decode is None:
             return messages  # type: ignore[return-value] # without a codec V is bytes
-        return [self._decode(message) for message in messages]
+        decoded: list[Message[V]] = []
+        try:
+            for message in messages:
+                decoded.append(self._decode(message))  # noqa: PERF401 - those before an error are needed
+        except CorgiError:
+            if not decoded:
+                raise
+        finally:
+            self._undecoded = messages[len(decoded) or 1 :]
+        return decoded
 
     async def _next_delivery(self) -> None:
         if self._iterated:
