@@ -15,6 +15,7 @@ from sdk_support import (
 
 import corgi
 from corgi import CorgiError
+from waiting import PATIENCE_S, eventually
 
 
 async def test_latest_delivers_messages_published_after_ready(mq: corgi.Corgi, name: str) -> None:
@@ -33,7 +34,7 @@ async def test_offsets_and_partitions_are_chosen(mq: corgi.Corgi, name: str) -> 
             await mq.publish(name, b"%d" % number, partition=partition)
     messages = await read(mq.subscribe(name, start=7, partitions=[1]), 3)
     assert [(m.partition, m.offset) for m in messages] == [(1, 7), (1, 8), (1, 9)]
-    messages = await read(mq.subscribe(name, start={0: 9, 2: 8}), 3)
+    messages = await read(mq.subscribe(name, start={0: 9, 2: 8}, partitions=[0, 2]), 3)
     assert {(m.partition, m.offset) for m in messages} == {(0, 9), (2, 8), (2, 9)}
 
 
@@ -148,3 +149,42 @@ async def test_large_backlog_does_not_block_the_event_loop(mq: corgi.Corgi, name
     await read(mq.subscribe(name, start="earliest"), 50_000)
     counter.cancel()
     assert turns >= 3
+
+
+async def test_partitions_without_a_start_offset_are_read_from_the_oldest(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, partitions=3)
+    await mq.publish_many(name, [corgi.Message(value=b"", partition=number % 3) for number in range(6)])
+    await mq.topics.trim(name, {2: 1})
+    expected = [(0, 1), (1, 0), (1, 1), (2, 1)]
+    assert [(m.partition, m.offset) async for m in mq.replay(name, {0: 1})] == expected
+    assert sorted((m.partition, m.offset) for m in await read(mq.subscribe(name, start={0: 1}), 4)) == expected
+    chosen = await read(mq.subscribe(name, start={0: 1}, partitions=[0, 2]), 2)
+    assert {(m.partition, m.offset) for m in chosen} == {(0, 1), (2, 1)}
+    with pytest.raises(CorgiError, match="unknown-partition"):
+        await anext(mq.subscribe(name, start={3: 0}))
+
+
+async def test_cancelled_read_loses_no_message(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("corgi.client.consume.subscription.YIELD_S", -1.0)
+    await mq.topics.create(name, partitions=1)
+    for number in range(3):
+        await mq.publish(name, b"%d" % number)
+    async with mq.subscribe(name, start="earliest") as subscription:
+        await eventually(lambda: subscription.statistics().batches == 3)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await anext(subscription)
+        assert (await anext(subscription)).value == b"0"
+
+
+async def test_undecodable_message_is_skipped_alone(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [b"1", b"x", b"y", b"2", b"3"])
+    found: list[int | str | None] = []
+    async with mq.topic(name, int).subscribe(start="earliest") as subscription, asyncio.timeout(PATIENCE_S):
+        for _ in range(5):
+            try:
+                found.append((await anext(subscription)).value)
+            except CorgiError as error:
+                found.append(error.code)
+    assert found == [1, "codec", "codec", 2, 3]

@@ -44,7 +44,7 @@ async def test_replay_ends_after_its_range(mq: corgi.Corgi, name: str) -> None:
         await mq.publish(name, b"%d" % number, partition=number % 2, timestamp=at(number))
     assert await values(mq.replay(name)) == [b"0", b"2", b"4", b"6", b"8", b"1", b"3", b"5", b"7", b"9"]
     assert await values(mq.replay(name, 1, 3)) == [b"2", b"4", b"3", b"5"]
-    assert await values(mq.replay(name, {1: 4})) == [b"9"]
+    assert await values(mq.replay(name, {1: 4}, partitions=[1])) == [b"9"]
     assert await values(mq.replay(name, end={0: 1})) == [b"0"]
     assert await values(mq.replay(name, at(3), at(7))) == [b"4", b"6", b"3", b"5"]
     assert await values(mq.replay(name, 3, "latest", partitions=[1])) == [b"7", b"9"]

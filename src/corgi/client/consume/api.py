@@ -105,7 +105,8 @@ class ConsumerApi(SubmitApi):
             group: The consumer group, if any.
             start: `"earliest"`, `"latest"`, an offset, an aware datetime or `{partition: offset}`. By default,
                 a consumer group starts at the oldest message, and a broadcast or a reader without a group at the end.
-                In a consumer group, this applies only to partitions without a committed offset.
+                In a consumer group, this applies only to partitions without a committed offset. Partitions that a
+                mapping leaves out start at their oldest message.
             partitions: The partitions to read, without a consumer group. By default all, including those added later.
             prefetch_bytes: How much to receive ahead of the application. 0 uses the client's setting.
             read: `"uncommitted"` also delivers messages of open and aborted transactions.
@@ -249,8 +250,10 @@ class ConsumerApi(SubmitApi):
         Args:
             topic: The topic.
             start: The first position: `"earliest"`, `"latest"`, an offset, `{partition: offset}`, or an aware datetime
-                that is compared with each message's timestamp.
+                that is compared with each message's timestamp. Partitions that a mapping leaves out start at their
+                oldest message.
             end: The position to stop before, in the same forms. `"latest"` is the end of the topic at the start.
+                Partitions that a mapping leaves out are not read.
             partitions: The partitions to read. By default all.
             read: `"uncommitted"` also delivers messages of open and aborted transactions.
 
@@ -628,8 +631,8 @@ class ConsumerApi(SubmitApi):
     ) -> Subscription[V]:
         """Implement `subscribe` with an optional decoder. Internal, for typed topics."""
         numbers = None if partitions is None else partition_numbers(partitions)
-        if isinstance(start, dict) and numbers is not None and set(start) != set(numbers):
-            raise CorgiError("invalid-argument", "start and partitions must name the same partitions")
+        if isinstance(start, dict) and numbers is not None and start.keys() - numbers:
+            raise CorgiError("invalid-argument", f"start names a partition that is not in partitions={list(numbers)}")
         only_committed = committed(read)
         return Subscription(
             self._shell, topic, start, numbers, check_prefetch_bytes(prefetch_bytes), decode, committed=only_committed

@@ -69,7 +69,7 @@ async def replay_pieces(
     )
     first, last = [_or_raise(bound) for bound in bounds]
     chosen = sorted(first.offsets) if partitions is None else partition_numbers(partitions)
-    if isinstance(start, Mapping) or isinstance(end, Mapping):
+    if isinstance(end, Mapping):
         chosen = tuple([number for number in chosen if number in first.offsets and number in last.offsets])
     for partition in chosen:
         if not 0 <= partition < route.partitions or partition not in first.offsets:
@@ -82,7 +82,8 @@ async def replay_pieces(
             for coming in places[at + len(fetches) : at + PARTITIONS_AHEAD]:
                 fetches.append(start_fetch(shell, coming, first.offsets[coming.partition], committed=committed))
             position, stop = first.offsets[place.partition], last.offsets[place.partition]
-            restart = partial(_log_start, topics, place) if start == "earliest" or first.time_ms >= 0 else None
+            from_oldest = place.partition not in start if isinstance(start, Mapping) else start == "earliest"
+            restart = partial(_log_start, topics, place) if from_oldest or first.time_ms >= 0 else None
             reader = _read(shell, place, fetches.popleft(), position, stop, restart, committed=committed)
             async with aclosing(reader) as pieces:
                 async for found in pieces:
@@ -172,6 +173,9 @@ async def _bound(topics: Topics, name: str, at: ReplayFrom, what: str) -> _Bound
         wanted = {number: between(at[number], what, 0, OFFSET_MAX) for number in partition_numbers(at, what)}
         for number in wanted.keys() - ends.keys():
             raise CorgiError("unknown-partition", f"{what}: {name} has partitions 0 to {len(ends) - 1}, not {number}")
+        if what == "start" and len(wanted) < len(ends):
+            oldest = await topics.offsets(name, "earliest")
+            wanted = {number: wanted.get(number, oldest[number]) for number in ends}
     else:
         wanted = dict.fromkeys(ends, between(at, what, 0, OFFSET_MAX))
     return _Bound({number: min(offset, ends[number]) for number, offset in wanted.items()}, -1)

@@ -183,7 +183,7 @@ class Consumer:
         first = not subscription.streams
         wanted = subscription.wanted
         if wanted is None and isinstance(subscription.start, dict):
-            wanted = tuple(subscription.start)
+            wanted = (*range(route.partitions), *subscription.start)  # so that an unknown one is refused
         for partition in range(route.partitions) if wanted is None else wanted:
             if partition in subscription.streams:
                 continue

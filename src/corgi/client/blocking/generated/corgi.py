@@ -367,8 +367,10 @@ class CorgiForwarders:
         Args:
             topic: The topic.
             start: The first position: `"earliest"`, `"latest"`, an offset, `{partition: offset}`, or an aware datetime
-                that is compared with each message's timestamp.
+                that is compared with each message's timestamp. Partitions that a mapping leaves out start at their
+                oldest message.
             end: The position to stop before, in the same forms. `"latest"` is the end of the topic at the start.
+                Partitions that a mapping leaves out are not read.
             partitions: The partitions to read. By default all.
             read: `"uncommitted"` also delivers messages of open and aborted transactions.
 

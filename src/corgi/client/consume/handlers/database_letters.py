@@ -84,9 +84,11 @@ class DatabaseLetters:
             cursors = await letter_cursors(shell, group, route.topic, range(route.partitions))
             unresolved = {one.first.partition: ranges for one in cursors if (ranges := one.unresolved)}
             start = {partition: ranges[0][0] for partition, ranges in unresolved.items()}
+            if not start:
+                return set()
             return {
                 (number_in(letter, OFFSET), letter.timestamp)
-                async for letter in replay(shell, Topics(shell), route.name, start, "latest", None, True)
+                async for letter in replay(shell, Topics(shell), route.name, start, "latest", list(start), True)
                 if number_in(letter, PARTITION) == self._unit.partition
                 and contains(unresolved[letter.partition], letter.offset)
             }
