@@ -14,7 +14,7 @@ from corgi.base.job_headers import expiry_of, retried_for
 from corgi.base.records import OpenBatch, iter_batch
 from corgi.core.state.index import Entry
 
-ENTRY_BYTES = 512  # what a cached batch costs besides its records
+ENTRY_BYTES = 1024  # what a cached batch costs besides its records
 FEW_RECORDS = 32  # decoding this many costs about as much as cutting one out of a cached batch
 
 
