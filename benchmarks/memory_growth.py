@@ -152,7 +152,7 @@ def growing_owners(counts: list[Sample]) -> dict[str, float]:
 
 
 def report(folder: Path) -> None:
-    samples = _lines(folder / SAMPLES)
+    samples = [one for one in _lines(folder / SAMPLES) if all(one["nodes"].values())]  # a busy node may not answer
     print(curve(samples))
     for path in sorted(folder.glob(f"node-*{counting_node.SUFFIX}")):
         counts = _lines(path)

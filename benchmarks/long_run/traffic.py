@@ -55,6 +55,7 @@ def new_name() -> str:
 
 async def create_topics(mq: corgi.Corgi) -> None:
     """Create the topics, with a short retention."""
+    await mq.nodes.configure(transactional_id_expiry_ms=KEPT_MS)
     for name in ("stream", "audit", "kafka"):
         await mq.topics.create(name, partitions=3)
     await mq.topics.create("events", kind="events", partitions=3)
