@@ -143,7 +143,7 @@ groups:
           description: "See corgi cluster plan."
       - alert: CorgiLeadersUnstable
         expr: increase(corgi_group_leadership_changes_total[10m]) > 5
-        for: 5m
+        for: 15m  # longer than the range, which a roll and a drain can fill with planned changes
         labels:
           severity: warning
         annotations:

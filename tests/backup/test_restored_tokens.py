@@ -28,6 +28,7 @@ def test_restored_tokens_wait_for_an_operator(tmp_path):
     ):
         succeeds("resume", "--cluster", cluster.native)
         assert [token.unconfirmed for token in mq.tokens.list()] == [True, True]
+        assert any("refuses 2 tokens" in warning for warning in mq.health()["warnings"])
         assert user_of(cluster, mq.tokens.create("billing")) == "billing"
         assert main(["token", "confirm", "billing", "--cluster", cluster.native]) == 0
         assert user_of(cluster, billing) == "billing"

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.client.admin.health import survey
+from corgi.client.admin.nodes import Placement, Plan
 from corgi.client.messages import NodeDescription
 from corgi.wire.messages import GroupStatus, StatusReply
 
@@ -92,6 +93,36 @@ def after_a_power_loss(number: int, topics: int) -> StatusReply:
     gauges = {"memory_groups": 1.0, "memory_groups_in_doubt": 1.0, "memory_topics": float(topics)}
     peers = ((NodeId(3 - number), True, 0.01, 0.0),)
     return StatusReply("c", NodeId(number), "corgi", 1.0, not topics, peers, tuple(groups), gauges)
+
+
+def test_new_disk_beside_an_unreachable_node_advises_a_recovery() -> None:
+    emptied = replace(after_a_power_loss(2, 0), voting=False)
+    emptied.counters["disk_new"] = 1
+    nodes = [node(1), node(2), node(3)]
+    words = "\n".join(survey("c", nodes, [reply(1), emptied])["problems"])
+    assert "start node 3. If that data is lost too, see corgi cluster recover" in words
+    assert "--accept-loss memory" not in words
+    for replies in ([reply(1), emptied, reply(3)], [reply(1)]):
+        assert "cluster recover" not in "\n".join(survey("c", nodes, replies)["problems"])
+
+
+def test_emptied_leader_does_not_define_the_replicas() -> None:
+    def with_replicas(one: StatusReply, *replicas: int) -> StatusReply:
+        return replace(one, groups=(replace(one.groups[0], replicas=tuple(map(NodeId, replicas))),))
+
+    emptied = with_replicas(reply(2, leader=0, voting=False, term=0), 1, 2, 3)  # from its configuration
+    emptied.counters["disk_new"] = 1
+    report = survey("c", [node(1), node(2), node(4)], [with_replicas(reply(1, leader=2), 1, 2, 4), emptied])
+    assert report["groups"][0]["replicas"] == [1, 2, 4]
+
+
+@pytest.mark.parametrize(("count", "replicas", "codes"), [(1, 3, []), (2, 2, []), (2, 3, ["too-few-nodes"])])
+def test_too_few_nodes_for_the_replicas_is_a_warning(count: int, replicas: int, codes: list[str]) -> None:
+    ids = (1, 2)[:count]
+    plan = Plan(replicas, False, 0, 1, 0.0, (), (Placement(0, ids, ids, replicas),))
+    report = survey("c", list(map(node, ids)), list(map(reply, ids)), plan)
+    assert report["healthy"]
+    assert [one["code"] for one in report["findings"]] == codes
 
 
 def test_memory_groups_without_a_majority_matter_only_with_memory_topics() -> None:

@@ -250,12 +250,13 @@ async def test_status_warns_before_the_disk_is_full(virtual_cluster, monkeypatch
     assert re.search("the queue jobs keeps .* --config cleanup=settled", texts["finished-jobs-kept"])
 
 
-async def test_status_does_not_blame_small_topics_for_a_filling_disk(virtual_cluster):
+@pytest.mark.parametrize(("left_s", "available"), [(7200.0, 10e9), (0.0, 0.0)])
+async def test_status_does_not_blame_small_topics_for_a_filling_disk(virtual_cluster, left_s, available):
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("events", partitions=1)
     await mq.publish("events", JOB)
     await asyncio.sleep(300)
-    nodes(virtual_cluster)[1].counters.update(disk_full_in_s=7200.0, disk_available_bytes=10e9)
+    nodes(virtual_cluster)[1].counters.update(disk_full_in_s=left_s, disk_available_bytes=available)
     [warning] = (await mq.health())["warnings"]
     assert "look for other files" in warning
     assert "trim" not in warning

@@ -208,6 +208,14 @@ def test_slowness_of_most_nodes_raises_alerts(
     evaluate(tmp_path, scrapes, {firing: {f'{{alertname="Corgi{alert}"}}': 2.0}})
 
 
+@pytest.mark.parametrize(("changes", "fires"), [("0 2 4 4 8 9x25", False), ("0+1x30", True)])
+def test_only_lasting_leader_changes_raise_an_alert(tmp_path: Path, changes: str, fires: bool) -> None:
+    series = [{"series": 'corgi_group_leadership_changes_total{group="0"}', "values": changes}]
+    fired = 'count(count_over_time(ALERTS{alertname="CorgiLeadersUnstable",alertstate="firing"}[30m]))'
+    checks = [{"expr": fired, "eval_time": "30m", "exp_samples": [{"value": 1}] if fires else []}]
+    run_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
+
+
 def test_failing_jobs_raise_alerts_that_name_their_queues(outage: Outage, tmp_path: Path) -> None:
     firing = 'group by (alertname, topic) (ALERTS{alertstate="firing", alertname=~"Corgi(DeadLetters|Jobs.*)"})'
     expected = {"DeadLetters": "dead", "JobsRetrying": "retrying", "JobsWithoutWorker": "unattended"}

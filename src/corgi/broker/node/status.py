@@ -88,6 +88,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **placement_gauges(node),
             **disk,
             **process,
+            "tokens_unconfirmed": float(unconfirmed_tokens(node)),
             "loop_late_share": node.detector.stalls.own_share,
         },
         tuple(node.storage.repairs.lost_ranges(node.services.object_storage.declared_lost())),
@@ -101,6 +102,12 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         limits=nearly_reached(node.services),
         lagging_groups=lagging_groups(node.groups, node.meta, node.wall_ms()),
     )
+
+
+def unconfirmed_tokens(node: StatusSource) -> int:
+    """Count the unexpired tokens that are refused since a restore or a recovery."""
+    tokens = node.services.users.authority.directory.tokens.values()
+    return sum(token.expires_ms > node.wall_ms() for token in tokens if token.unconfirmed)
 
 
 def placement_gauges(node: StatusSource) -> dict[str, float]:

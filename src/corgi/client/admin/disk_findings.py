@@ -63,6 +63,8 @@ def _filling_remedy(reply: StatusReply, left_s: float) -> str:
     """Advise trimming topics, unless they are too small to explain the space that the disk has lost."""
     lost_bytes = reply.counters.get("disk_available_bytes", 0) / max(left_s, 1) * min(reply.uptime_s, TREND_S)
     live_bytes = reply.counters.get("log_live_bytes", inf)
+    if reply.counters.get("disk_available_bytes") == 0:  # no rate can be derived, so compare with what trimming frees
+        lost_bytes = FINISHED_BYTES_MIN / SMALL_SHARE
     if live_bytes < SMALL_SHARE * lost_bytes:
         size = format_bytes(round(live_bytes))
         return f"its topics hold only {size}, so look for other files that grow there, or add disk space"

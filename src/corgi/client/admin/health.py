@@ -109,7 +109,7 @@ def survey(
     warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
     warnings += [warning for reply in replies for warning in _provider_warnings(reply)]
     warnings += _restore_warnings(replies) + _cpu_warnings(replies) + _idle_warnings(replies, len(nodes))
-    warnings += _freeze_warnings(replies)
+    warnings += _freeze_warnings(replies) + _token_warnings(replies) + _replication_warnings(plan)
     problems += map(Finding._make, clock_problems(replies) + memory_problems(reports) + object_problems(reports))
     warnings += map(Finding._make, clock_warnings(replies) + memory_warnings(reports) + object_warnings(reports))
     problems += map(Finding._make, reserve_problems(replies))
@@ -204,7 +204,7 @@ def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: 
     for number in sorted({status.group for reply in replies for status in reply.groups}):
         views = {reply.node: status for reply in replies for status in reply.groups if status.group == number}
         newest = max(views.values(), key=lambda view: view.term)
-        led = views.get(newest.leader, newest)
+        led = newest if newest.leader in empty else views.get(newest.leader, newest)
         replicas = sorted(led.replicas or [node.node for node in nodes])
         hosted = {node: view for node, view in views.items() if node in replicas and view.role != "absent"}
         groups.append(
@@ -302,6 +302,17 @@ def _founding_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]
     if lost := [str(g["group"]) for g in groups if 2 * len(new.intersection(g["replicas"])) >= len(g["replicas"])]:
         text = f"Paxos group {', '.join(lost)} has lost too many disks to recover: see corgi cluster recover --help"
         problems.append(Finding("majority-lost", text))
+    away = {node["node"] for node in nodes if not node["reachable"]}
+    blocked = [g for g in groups if new.intersection(g["replicas"]) and str(g["group"]) not in lost]
+    blocked = [g for g in blocked if 2 * len((new | away).intersection(g["replicas"])) >= len(g["replicas"])]
+    if blocked:  # a joined node does not start without its data, so its lost disk looks like an outage
+        numbers = ", ".join(str(group["group"]) for group in blocked)
+        needed = ", ".join(map(str, sorted(away.intersection(node for group in blocked for node in group["replicas"]))))
+        text = (
+            f"Paxos group {numbers} has too few replicas with data to recover a new disk: start node {needed}. If "
+            "that data is lost too, see corgi cluster recover --help"
+        )
+        problems.append(Finding("no-majority", text))
     return problems
 
 
@@ -373,7 +384,7 @@ def _group_problems(
     end = len(groups) - highest("groups_further")
     memory = groups[end - highest("memory_groups") : end]
     if not highest("memory_topics"):  # unused memory groups are not a problem
-        groups = [group for group in groups if group not in memory]
+        groups, memory = [group for group in groups if group not in memory], []
     reachable = {node["node"] for node in nodes if node["reachable"]}
     if cause := _memory_stall_cause(nodes, memory):
         text = (
@@ -454,6 +465,22 @@ def _restore_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
     paused = any(reply.counters.get("restore_paused_groups") for reply in replies)
     text = "retention, timers and uploads are paused after a restore: corgi backup resume"
     return [Finding("paused-after-restore", text)] if paused else []
+
+
+def _token_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
+    count = round(max((reply.counters.get("tokens_unconfirmed", 0) for reply in replies), default=0))
+    text = (
+        f"since a restore or a recovery, the cluster refuses {plural(count, 'token')}: check corgi token list, and "
+        "run corgi token confirm"
+    )
+    return [Finding("tokens-unconfirmed", text)] if count else []
+
+
+def _replication_warnings(plan: Plan | None) -> list[Finding]:
+    """Report Paxos groups that lack a replica, and have no node to put it on. A single node is taken as intended."""
+    short = sum(1 < len(group.goal) < group.replicas for group in plan.groups) if plan else 0
+    text = f"there are too few nodes to fully replicate {plural(short, 'Paxos group')}: add one with corgi node invite"
+    return [Finding("too-few-nodes", text)] if short else []
 
 
 def _tls_warnings(reply: StatusReply) -> list[Finding]:
