@@ -188,3 +188,15 @@ async def test_undecodable_message_is_skipped_alone(mq: corgi.Corgi, name: str) 
             except CorgiError as error:
                 found.append(error.code)
     assert found == [1, "codec", "codec", 2, 3]
+
+
+async def test_position_excludes_prefetched_messages(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, partitions=1)
+    for _ in range(3):
+        await mq.publish_many(name, [b"", b""])
+    async with mq.subscribe(name, start="earliest") as subscription:
+        await eventually(lambda: subscription.statistics().batches == 3)
+        for offset in range(3):
+            assert subscription.statistics()[:2] == ({0: offset}, {0: 6 - offset})
+            await anext(subscription)
+    assert subscription.statistics().position == {0: 3}

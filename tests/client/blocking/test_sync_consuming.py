@@ -211,7 +211,7 @@ def test_threads_that_share_a_subscription_lose_nothing(
     fill(mq, name, 5)
     mq.publish_many(name, [b"%d" % number for number in range(5, 10)])
     with mq.subscribe(name, start="earliest") as messages, ThreadPoolExecutor(2) as pool:
-        eventually_sync(lambda: messages.statistics().position == {0: 10})
+        eventually_sync(lambda: messages.statistics().batches == 2)
         both_have_a_batch, call = threading.Barrier(2, timeout=PATIENCE_S), LoopThread.call
 
         def call_together(*arguments: Any) -> Any:
@@ -231,4 +231,5 @@ def test_closed_subscription_yields_nothing_more(mq: corgi.sync.Corgi, name: str
     fill(mq, name, 5)
     with mq.subscribe(name, start="earliest") as messages:
         next(messages)
+    assert messages.statistics().position == {0: 1}
     assert list(messages) == list(messages.batches()) == []

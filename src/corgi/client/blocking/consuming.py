@@ -5,10 +5,7 @@ Each call that settles a message costs a switch to the event loop's thread. A ba
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from itertools import groupby
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
@@ -21,6 +18,7 @@ from corgi.client.consume.delivered import BlockingDelivered, blocking_copy
 from corgi.client.consume.group_subscription import Batch as AsyncBatch
 from corgi.client.consume.group_subscription import GroupSubscription as AsyncGroupSubscription
 from corgi.client.consume.subscription import Subscription as AsyncSubscription
+from corgi.client.consume.subscription import take_batch
 from corgi.client.messages import Message
 
 V = TypeVar("V")
@@ -46,7 +44,7 @@ class Subscription(SubscriptionForwarders[V], _ClosingIterator):
 
     def __init__(self, thread: LoopThread, subscription: AsyncSubscription[V]) -> None:
         super().__init__(thread, subscription)
-        self._messages: deque[Message[V]] = deque()  # several threads may add and take
+        self._messages = subscription._messages  # shared, so that its statistics and close() cover them
         self.topic = subscription.topic
 
     def __next__(self) -> Message[V]:
@@ -62,20 +60,11 @@ class Subscription(SubscriptionForwarders[V], _ClosingIterator):
 
     def batches(self) -> Iterator[list[Message[V]]]:
         """Yield lists of messages as they were stored, each from one partition and in order."""
-        rest: list[Message[V]] = []
-        with suppress(IndexError):
-            while True:
-                rest.append(self._messages.popleft())
-        for _, messages in groupby(rest, lambda message: message.partition):
-            yield list(messages)
+        while rest := take_batch(self._messages):
+            yield rest
         while (batch := self._thread.call(self._subscription.next_batch, limits.UNLIMITED)) is not None:
             if batch:
                 yield batch
-
-    def close(self) -> None:
-        """End the subscription and any iteration over it."""
-        self._thread.call_sync(self._subscription.close, limits.CLOSING)
-        self._messages.clear()
 
 
 class QueueReader(QueueReaderForwarders[V], _ClosingIterator):

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Generic, NamedTuple, Self, TypeVar
 
@@ -24,7 +26,7 @@ YIELD_S = 0.005  # a consumer that never has to wait yields to the event loop af
 
 
 class SubscriptionStatistics(NamedTuple):
-    """A snapshot of a subscription. By partition, `position` is the next offset and `behind` is the lag."""
+    """A snapshot of a subscription. By partition, `position` is the first unread offset and `behind` the lag."""
 
     position: dict[int, int]
     behind: dict[int, int]
@@ -54,9 +56,10 @@ class Subscription(Generic[V]):
         self._decode = decode
         self._waiters: set[asyncio.Future[None]] = set()
         self._iterated = False  # a task is waiting for the next batch
-        self._messages: Iterator[Message[V]] = iter(())
+        self._messages: deque[Message[V]] = deque()  # decoded and unread; the synchronous API's threads use it too
         self._undecoded: list[Message[bytes]] = []  # the rest of a batch with a value that cannot be decoded
         self._closed = False
+        self._dropped_from: dict[int, int] = {}  # the positions when it was closed
         self._yielded_at = shell.loop.time()
         itself = weakref.ref(self)  # so that an unreferenced subscription is collected and ends
 
@@ -73,18 +76,16 @@ class Subscription(Generic[V]):
         return self
 
     async def __anext__(self) -> Message[V]:
-        while True:
-            for message in self._messages:
-                return message
+        while not self._messages:
             batch = await self.next_batch()
             if batch is None:
                 raise StopAsyncIteration
-            self._messages = iter([*self._messages, *batch])  # another task may have left some meanwhile
+            self._messages.extend(batch)
+        return self._messages.popleft()
 
     async def batches(self) -> AsyncIterator[list[Message[V]]]:
         """Yield lists of messages as they were stored, each from one partition and in order."""
-        rest = list(self._messages)
-        if rest:
+        while rest := take_batch(self._messages):
             yield rest
         while (batch := await self.next_batch()) is not None:
             if batch:
@@ -99,10 +100,10 @@ class Subscription(Generic[V]):
 
     def statistics(self) -> SubscriptionStatistics:
         """Return the current positions, lag and counters."""
-        streams = self._core.streams
+        positions = self._positions()
         return SubscriptionStatistics(
-            {number: stream.position for number, stream in streams.items()},
-            {number: max(0, stream.end - stream.position) for number, stream in streams.items()},
+            positions,
+            {number: max(0, stream.end - positions[number]) for number, stream in self._core.streams.items()},
             self._core.deliveries,
             self._core.attachments,
             self._core.dropped,
@@ -114,7 +115,9 @@ class Subscription(Generic[V]):
         """End the subscription and any iteration over it."""
         if not self._closed:
             self._closed = True
-            self._messages, self._undecoded = iter(()), []
+            self._dropped_from = self._positions()
+            self._messages.clear()
+            self._undecoded = []
             self._shell.core.consumer.unsubscribe(self._core)
             self._wake()
 
@@ -153,6 +156,13 @@ class Subscription(Generic[V]):
             return []  # a retry's copy, which is alone in its batch, is only for its consumer group
         return self._decoded(messages)
 
+    def _positions(self) -> dict[int, int]:
+        """Return the offset from which each partition is unread, so that a new subscription can start there."""
+        positions = self._core.positions() | self._dropped_from
+        for message in (*self._messages.copy(), *self._undecoded):
+            positions[message.partition] = min(positions[message.partition], message.offset)
+        return positions
+
     def _decoded(self, messages: list[Message[bytes]]) -> list[Message[V]]:
         """Decode up to the first invalid value, and keep the rest. If that is the first message, skip it and raise."""
         if self._decode is None:
@@ -190,6 +200,15 @@ class Subscription(Generic[V]):
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
+
+
+def take_batch(messages: deque[Message[V]]) -> list[Message[V]]:
+    """Remove and return the first messages, as long as they are from one partition."""
+    batch: list[Message[V]] = []
+    with suppress(IndexError):
+        while not batch or messages[0].partition == batch[0].partition:
+            batch.append(messages.popleft())
+    return batch
 
 
 def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:

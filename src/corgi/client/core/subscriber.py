@@ -184,6 +184,11 @@ class Subscription:
         self._consumed(stream, size)
         return delivery
 
+    def positions(self) -> dict[int, int]:
+        """Return the first offset of each partition that has not been taken."""
+        received: dict[int, int] = {number: stream.position for number, stream in self.streams.items()}
+        return received | {delivery.partition: delivery.wanted for delivery in reversed(self._ready)}
+
     def close(self) -> None:
         """Drop the unread batches at once. Its streams refer to it, so only the garbage collector would free them."""
         self.closed = True

@@ -24,3 +24,7 @@ class SubscriptionForwarders(Generic[V]):
     def statistics(self) -> SubscriptionStatistics:
         """Return the current positions, lag and counters."""
         return self._thread.call_sync(self._subscription.statistics)
+
+    def close(self) -> None:
+        """End the subscription and any iteration over it."""
+        self._thread.call_sync(self._subscription.close, limits.CLOSING)
