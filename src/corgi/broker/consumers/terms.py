@@ -195,7 +195,7 @@ class Terms(Service):
             if not group.replica.route():
                 self._host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
                 text = f"consumer group {name!r} has no known coordinator"
-                raise CorgiError("not-leader", text, "check the nodes: corgi status")
+                raise CorgiError("not-leader", text, hint="check the nodes: corgi status")
             raise CorgiError("not-leader", f"consumer group {name!r} is coordinated by node {group.replica.route()}")
         term = self.current[number] = self._new(group)
         self._host.driver.start(self._begin(term)).when_done(lambda _: self._end_unless_begun(term))

@@ -168,7 +168,9 @@ class LedPartitions(Service):
             leader = group.replica.route()
             if not leader:
                 self._host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
-                raise CorgiError("not-leader", "the partition has no known leader", "check the nodes: corgi status")
+                raise CorgiError(
+                    "not-leader", "the partition has no known leader", hint="check the nodes: corgi status"
+                )
             raise CorgiError("not-leader", f"the partition is led by node {leader}")
         part = self.partitions.get((topic, partition))
         if part is None:
