@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import retried_for
@@ -159,7 +159,8 @@ class Subscription(Generic[V]):
     def _positions(self) -> dict[int, int]:
         """Return the offset from which each partition is unread, so that a new subscription can start there."""
         positions = self._core.positions() | self._dropped_from
-        for message in (*self._messages.copy(), *self._undecoded):
+        unread: list[Message[Any]] = [*self._messages.copy(), *self._undecoded]
+        for message in unread:
             positions[message.partition] = min(positions[message.partition], message.offset)
         return positions
 
