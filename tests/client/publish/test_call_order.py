@@ -11,6 +11,7 @@ from corgi.base import levels
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.client.publish.gathering import Gatherer
 from corgi.wire.dedup_messages import PublishEach, PublishOnce
+from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 MANY = 120
@@ -228,3 +229,27 @@ async def test_backlog_of_a_key_outlasts_a_rise_of_the_feature_level(virtual_clu
         await asyncio.sleep(0)
     await asyncio.gather(*calls)
     assert await values(mq) == [0, 1, 2, 3]
+
+
+@pytest.mark.known_issue("held-message-outlasts-its-timeout")
+async def test_held_message_keeps_its_deadline(virtual_cluster, mq):
+    await create(mq)
+    async with corgi.connect(virtual_cluster.servers, publish_timeout=10) as other:
+        await other.publish("t", "0", key="k")
+        for node in virtual_cluster.nodes.members:
+            virtual_cluster.nodes.pause(node)
+        first = asyncio.create_task(other.publish("t", "1", key="k", dedup_id="1"))
+        await asyncio.sleep(1)
+        began = virtual_cluster.now
+        await asyncio.gather(first, other.publish("t", "2", key="k"), return_exceptions=True)
+        waited_s = virtual_cluster.now - began
+    expect(waited_s < 13, True)
+
+
+@pytest.mark.known_issue("burst-of-one-key-is-slow")
+async def test_named_timers_of_a_key_share_requests(virtual_cluster, mq, monkeypatch):
+    await create(mq)
+    sent, ask = [], mq._shell.core.ask
+    monkeypatch.setattr(mq._shell.core, "ask", lambda one, *a, **k: (sent.append(one), ask(one, *a, **k)))
+    await asyncio.gather(*[LATER["named timer"](mq, str(n), "k") for n in range(MANY)])
+    expect(len(sent) < 10, True)

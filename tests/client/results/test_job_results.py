@@ -9,6 +9,7 @@ import pytest
 import corgi
 from corgi.base.job_results import RESULT_BYTES_MAX
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, working
+from suites.known_issues import expect
 
 
 async def test_another_client_resumes_a_job(virtual_cluster):
@@ -316,3 +317,16 @@ async def test_invalid_arguments(virtual_cluster):
 def test_failure_can_be_pickled():
     copy = pickle.loads(pickle.dumps(corgi.JobFailed("jobs/0@1", "dead", "boom")))  # noqa: S301
     assert (type(copy), copy.code, copy.state, copy.error) == (corgi.JobFailed, "job-failed", "dead", "boom")
+
+
+@pytest.mark.known_issue("follow-fails-early-in-an-outage")
+async def test_follow_outlasts_an_outage_within_its_timeout(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, "job")
+    for node in virtual_cluster.nodes.members:
+        virtual_cluster.nodes.pause(node)
+    first = asyncio.ensure_future(anext(job.follow("2m")))
+    await asyncio.sleep(60)
+    for node in virtual_cluster.nodes.members:
+        virtual_cluster.nodes.resume(node)
+    expect(await asyncio.gather(first, return_exceptions=True), [corgi.JobStatus("ready")])

@@ -11,7 +11,9 @@ from tests.client.consume.runner_variants import MemoryStore
 import corgi
 from corgi.cli import sub
 from corgi.client.consume.partitions import parking, streams
+from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.core.parked_keys import PARKED_MAX
+from suites.known_issues import expect
 from waiting import eventually
 
 
@@ -413,3 +415,25 @@ async def test_parked_key_stays_in_order_until_the_rewind(mq, name, small_limits
         held.ack()
         following.ack()
         assert [(await anext(messages)).offset for _ in range(3)] == [1, 2, 3]
+
+
+@pytest.mark.known_issue("backlog-is-slow-after-a-lost-session")
+async def test_backlog_after_a_death_shares_commits(mq, name, monkeypatch):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [(b"k", b"")] * 200)
+    started, handled, commits, commit_now = asyncio.Event(), [], [], GroupMember.commit_now
+
+    async def hang(_):
+        started.set()
+        await asyncio.Event().wait()
+
+    async def note(message):
+        handled.append(message.offset)
+
+    async with worker(mq, hang, name) as kill:
+        await started.wait()
+        kill()
+    monkeypatch.setattr(GroupMember, "commit_now", lambda *one: (commits.append(1), commit_now(*one))[1])
+    async with worker(mq, note, name):
+        await eventually(lambda: len(handled) == 200)
+    expect(len(commits) < 100, True)
