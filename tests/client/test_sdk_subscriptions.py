@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -188,6 +189,25 @@ async def test_undecodable_message_is_skipped_alone(mq: corgi.Corgi, name: str) 
             except CorgiError as error:
                 found.append(error.code)
     assert found == [1, "codec", "codec", 2, 3]
+
+
+@dataclass
+class Odd:
+    number: int
+
+    def __post_init__(self):
+        if self.number % 2 == 0:
+            raise KeyError(self.number)
+
+
+async def test_error_of_a_type_loses_no_other_message(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [b'{"number":%d}' % number for number in (1, 2, 3)])
+    async with mq.topic(name, Odd).subscribe(start="earliest") as subscription, asyncio.timeout(PATIENCE_S):
+        assert (await anext(subscription)).value == Odd(1)
+        with pytest.raises(KeyError):
+            await anext(subscription)
+        assert (await anext(subscription)).value == Odd(3)
 
 
 async def test_position_excludes_prefetched_messages(mq: corgi.Corgi, name: str) -> None:

@@ -172,7 +172,7 @@ class Subscription(Generic[V]):
         try:
             for message in messages:
                 decoded.append(self._decode(message))  # noqa: PERF401 - those before an error are needed
-        except CorgiError:
+        except Exception:  # also those of a type's own validation
             if not decoded:
                 raise
         finally:
