@@ -185,7 +185,11 @@ async def test_kafka_request_waits_until_a_timed_out_reset_has_ended(
     async with await consumed_topic(virtual_cluster, queues) as mq:
         _, request = await send_during_reset(mq, virtual_cluster, monkeypatch, kafka_request, Connection())
         await asyncio.sleep(10)
-        assert request.result() == [OK]
+        if queues and kafka_request is join:  # it has waited, and then finds the group of queue workers
+            with pytest.raises(corgi.CorgiError, match="has queue workers"):
+                request.result()
+        else:
+            assert request.result() == [OK]
 
 
 @pytest.mark.parametrize(("disconnects", "offset"), [(False, 1), (True, 0)])
