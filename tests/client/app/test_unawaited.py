@@ -112,6 +112,12 @@ async def test_calls_that_are_stored_or_passed_on_are_not_refused(app, other):
         calls.update((first, second))
         with suppress(TimeoutError):
             await asyncio.wait_for(late(other.submit()), 1)
+        approval = job.wait_for("approval", bool, timeout="1s")
+        skipped = job.call("skipped", other)
+        with suppress(TimeoutError):
+            await approval
+            await skipped
+        del skipped
         results = [await first, await second]
         last = other.submit()
         tasks.append(asyncio.create_task(last))

@@ -1,6 +1,6 @@
 """Failing a job that has dropped the coroutine of a step or a submit, because it lacks an ``await`` or ``.sync``.
 
-A call is noted unless a coroutine passes it on, as to ``await`` or a helper. A helper that is cancelled may drop it.
+A call is noted unless a coroutine stores it or passes it on. An error or a cancellation may then skip its await.
 A noted call is *dropped* if it has not started, and nothing else refers to it. A task that has yet to run it does.
 The calls of a cancelled task do not count, since it may have been about to await them.
 """
@@ -20,8 +20,8 @@ from typing import Any, cast
 
 from corgi.client.flows.replay.transactions import UnreplayableError
 
-# The instructions that discard, store or test a value.
-_KEEPING = frozenset(code for name, code in opmap.items() if name.startswith(("POP_TOP", "STORE_FAST", "TO_BOOL")))
+_DROPPING = frozenset((opmap["POP_TOP"], opmap["TO_BOOL"]))  # the instructions that discard or test a value
+_KEEPING = _DROPPING | {code for name, code in opmap.items() if name.startswith("STORE_FAST")}
 _CACHE = opmap["CACHE"]
 _OWN_REFERENCES = 2  # that of a `_Call`, and the argument of `getrefcount`
 
@@ -62,7 +62,8 @@ def _noting(method: Callable[..., Any], *, needs_loop: bool) -> Callable[..., An
         coroutine = method(*arguments, **options)
         if (calls := noted_calls.get()) is not None:
             caller = sys._getframe(1)
-            is_kept, is_in_thread = _keeps_result(caller), asyncio._get_running_loop() is None
+            is_in_thread = asyncio._get_running_loop() is None
+            is_kept = _next_instruction(caller) in (_KEEPING if is_in_thread else _DROPPING)
             if is_kept or is_in_thread:
                 if len(calls).bit_count() == 1:  # at each doubling, forget those that have started
                     _first_dropped(calls)
@@ -74,11 +75,11 @@ def _noting(method: Callable[..., Any], *, needs_loop: bool) -> Callable[..., An
     return inspect.markcoroutinefunction(call)
 
 
-def _keeps_result(caller: FrameType) -> bool:
+def _next_instruction(caller: FrameType) -> int | None:
     code, at = caller.f_code.co_code, caller.f_lasti + 2
     while at < len(code) and code[at] == _CACHE:
         at += 2
-    return at < len(code) and code[at] in _KEEPING
+    return code[at] if at < len(code) else None
 
 
 def _first_dropped(calls: set[_Call]) -> _Call | None:
