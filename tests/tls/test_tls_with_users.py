@@ -149,6 +149,7 @@ async def test_closed_connections_leave_no_cycles_in_the_node(secured: Secured) 
     await secured.admin.users.add("shop", publish="*")
     driver = secured.cluster.drivers[1]
     gc.collect()
+    older = gc.get_objects()  # the node of an earlier test must not become garbage meanwhile
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         async with corgi.connect(secured.cluster.servers, tls=secured.identity("billing")) as mq:
@@ -165,6 +166,7 @@ async def test_closed_connections_leave_no_cycles_in_the_node(secured: Secured) 
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
+        older.clear()
     assert not {kind for kind in kinds if kind.startswith(("corgi.server.runtime", "corgi.broker"))}
 
 

@@ -236,8 +236,10 @@ async def test_steps_of_one_batch_share_a_search(virtual_cluster, monkeypatch):
 
 
 @pytest.mark.virtual_cluster(nodes=1)
-async def test_calls_per_step(virtual_cluster):
+async def test_calls_per_step(virtual_cluster, monkeypatch):
     """Count the calls of the code for flows, in the worker and the node."""
+    for library in ("sqlalchemy", "django.db"):  # once another test has imported one, steps check its transactions
+        monkeypatch.delitem(sys.modules, library, raising=False)
     app, calls, folder = app_of(virtual_cluster), [], f"{os.sep}flows{os.sep}"
 
     def called(frame, event, _):

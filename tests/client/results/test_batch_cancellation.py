@@ -228,7 +228,7 @@ async def test_cancellation_continues_after_a_failover(virtual_cluster, monkeypa
 
 async def test_cost_of_one_cancellation_does_not_grow_with_the_batch(virtual_cluster, monkeypatch):
     decoded = []
-    decode = records._decoded
+    decode = records.decoder
 
     def counted(plain):
         for record in decode(plain):
@@ -239,7 +239,7 @@ async def test_cost_of_one_cancellation_does_not_grow_with_the_batch(virtual_clu
     batch = await mq.submit_batch(TOPIC, [b"page"] * 2_000)
     first, *others = batch.jobs[-21:]
     assert await mq.job(first).cancel()
-    monkeypatch.setattr(records, "_decoded", counted)
+    monkeypatch.setattr(records, "decoder", counted)
     assert await asyncio.gather(*[mq.job(id_).cancel() for id_ in others]) == [True] * 20
     assert 20 <= len(decoded) < 2_000
 
