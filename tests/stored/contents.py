@@ -11,8 +11,10 @@ import struct
 import time
 from collections import defaultdict
 from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
+from uuid import uuid4
 
 import pytest
 
@@ -444,7 +446,7 @@ async def write_level_7(mq, prefix):
     await mq.topics.create(topic, partitions=1, queues=True)
     await mq.publish(topic, b"acknowledged", key="key")
     await aborted(mq, topic, b"key")
-    await mq.queues.resume(topic, group=GROUP)
+    await mq.groups.create(GROUP, topic)
     committed = OpenTransaction(mq)
     first = Acknowledgement(GROUP, (await route_of(mq._shell, topic)).topic, 0, 0)
     await committed.publish(topic, b"key", value=b"committed", acknowledgements=(first,))
@@ -714,7 +716,7 @@ async def check_level_8(mq, prefix):
     [error] = await mq.leases.settle(flagged, [corgi.Verdict(receipt, "retry", 0)])
     assert error is None or error.code == "not-delivered"  # a restored cluster refuses the receipt
     assert await mq.leases.receive(flagged, group=GROUP, wait="1s") == []
-    await mq.queues.resume(f"{prefix}-trimmed", group=GROUP)
+    await mq.groups.create(GROUP, f"{prefix}-trimmed")
     await mq.groups.reset(GROUP, f"{prefix}-trimmed", to="latest")
     assert (await mq.job(job_id).status()).state == "expired"
     [earlier] = [message.value.decode() async for message in mq.replay(f"{prefix}-reused-id")]
@@ -836,7 +838,7 @@ async def _write_endings(mq, topic):
     jobs = [await mq.submit(topic, b"") for _ in range(3)]
     await jobs[2].cancel()
     await mq.topics.trim(topic, before={0: 1})
-    await mq.run(lambda _: None, topic, group=topic, until_idle=True)
+    await mq.run(lambda _: None, topic, group=topic, results=False, until_idle=True)
     await mq.publish(f"{topic}-ids", " ".join([job.id for job in jobs]))
 
 
@@ -1123,6 +1125,58 @@ async def _check_scheduled_run(mq, topic):
     assert (await mq.job(run.job_id).status()).state == "ready"
 
 
+def _submit_together(mq, topic):
+    """Submit jobs of one key concurrently, so that they share commands."""
+    return asyncio.gather(*[mq.submit(topic, str(n), key="ada", unique=str(n)) for n in range(20)])
+
+
+async def _write_gathered(mq, topic):
+    await mq.topics.create(topic, kind="tasks", retention_ms=-1)
+    await _submit_together(mq, topic)
+    await asyncio.gather(*[mq.publish(topic, str(n), key="ada", deliver_at=FUTURE) for n in range(20, 40)])
+
+
+async def _check_gathered(mq, topic):
+    assert all(job.duplicate for job in await _submit_together(mq, topic))
+    assert await mq.timers.fire_all(topic) == 20
+    assert [int(message.value) async for message in mq.replay(topic)] == list(range(40))
+
+
+@dataclass
+class _Refund:
+    id: str = field(default_factory=lambda: uuid4().hex)
+
+
+def _refunds_app(mq, name):
+    """Return an app and its flow, which returns whether a generated default is that of its first run."""
+    app = corgi.App(name, connection=corgi.connect(mq.servers, user="admin", password=PASSWORD, **PATIENT))
+
+    @app.job()
+    async def refund(job: corgi.Context) -> bool:
+        request = await job.wait_for("request", _Refund, timeout=None)
+        first_id = await job.step("note", str, request.id, returns=str)
+        await job.wait_for("approval", bool, timeout=None)
+        return request.id == first_id
+
+    return app, refund
+
+
+async def _write_generated(mq, name):
+    app, refund = _refunds_app(mq, name)
+    async with _working(app):
+        job = await refund.submit(name="refund")
+        await job.send("request", {})
+        await _until_step(job, "approval")
+
+
+async def _check_generated(mq, name):
+    app, refund = _refunds_app(mq, name)
+    async with _working(app):
+        job = refund.named("refund")
+        assert await job.send("approval", True)
+        assert await job.result(PATIENCE_S) is True
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
     await _write_declaration(mq, f"{prefix}-declared")
@@ -1130,8 +1184,10 @@ async def write_level_11(mq, prefix):
     await _write_debounced(mq, f"{prefix}-debounced")
     await _write_scheduled_run(mq, f"{prefix}-scheduled-run")
     await _write_decisions(mq, f"{prefix}-decisions")
-    await _write_names(mq, f"{prefix}-job-names")
+    await _write_names(mq, f"{prefix}-named-jobs")
     await _write_saga(mq, f"{prefix}-saga")
+    await _write_gathered(mq, f"{prefix}-gathered")
+    await _write_generated(mq, f"{prefix}-generated")
 
 
 async def check_level_11(mq, prefix):
@@ -1141,8 +1197,10 @@ async def check_level_11(mq, prefix):
     await _check_debounced(mq, f"{prefix}-debounced")
     await _check_scheduled_run(mq, f"{prefix}-scheduled-run")
     await _check_decisions(mq, f"{prefix}-decisions")
-    await _check_names(mq, f"{prefix}-job-names")
+    await _check_names(mq, f"{prefix}-named-jobs")
     await _check_saga(mq, f"{prefix}-saga")
+    await _check_gathered(mq, f"{prefix}-gathered")
+    await _check_generated(mq, f"{prefix}-generated")
 
 
 WRITERS = {

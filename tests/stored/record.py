@@ -94,8 +94,8 @@ def write_names(names, metrics_address):
     if LEVEL < 3:  # these releases have no catalog of their metrics
         names |= scraped_metrics(metrics_address)
     earlier = releases.recorded_names(VERSION)
-    changed = sorted(name for name in names if names[name] != earlier.get(name))
-    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(names[name])}" for name in changed)
+    changed = sorted(name for name in names | earlier if names.get(name) != earlier.get(name))
+    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(names.get(name))}" for name in changed)
     releases.names_path(VERSION).write_text(f"{{\n{lines}\n}}\n")
 
 

@@ -19,12 +19,12 @@ def names_path(version):
 
 
 def recorded_names(version):
-    """Return all names of a release. Each file has only the names that are new or changed."""
+    """Return all names of a release. Each file has only the names that are new or changed, or null if removed."""
     names = {}
     for release in RELEASES:
         if number(release) <= number(version):
             names |= json.loads(names_path(release).read_text(encoding="utf-8"))
-    return names
+    return {name: parts for name, parts in names.items() if parts is not None}
 
 
 RELEASES = sorted((path.stem for path in FOLDER.glob("*.json")), key=number)
