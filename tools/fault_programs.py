@@ -14,8 +14,8 @@ from tools.lock import ROOT
 
 LIMIT_S = 600.0
 STOP_S = 30.0
-# Programs that follow an outdated recipe of the manual. Their control follows the current one, and runs instead.
-OUTDATED = ("migration-recipe-inverts-priorities",)
+# Programs whose setup no longer works, so their control runs instead. Python 3.15 decodes this one's nested value.
+OUTDATED = ("nested-value-escapes-the-codec",)
 
 
 def main(folder: Path) -> int:
@@ -36,9 +36,10 @@ def passes(program: Path) -> bool:
     if program.stem in OUTDATED:
         command.append("--control")
     path = os.pathsep.join([os.environ.get("PATH", ""), str(ROOT / ".programs/bin")])
+    environment = os.environ | {"PATH": path, "NODE_PATH": str(ROOT / ".clients/node/node_modules")}
     print(f"== {program.stem}", flush=True)
     started_s = time.monotonic()
-    with subprocess.Popen(command, env=os.environ | {"PATH": path}, start_new_session=True) as process:
+    with subprocess.Popen(command, env=environment, start_new_session=True) as process:
         try:
             code = process.wait(LIMIT_S)
         except subprocess.TimeoutExpired:

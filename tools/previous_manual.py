@@ -25,6 +25,8 @@ BROKEN = {
     "tests/docs/test_guides.py::test_the_code_of_a_guide_runs[steering-jobs]": "mq.groups.create()",
     "tests/docs/test_guides.py::test_guide_holds_for_any_placement[steering-jobs-": "mq.groups.create()",
 }
+# The internal packages that those tests import, and where they are now.
+MOVED = {"auth": "base.auth", "runtime": "server.runtime", "state": "core.state", "tls": "wire.tls"}
 FROM_RELEASE = ("README.md", "docs", "examples", "deploy")
 
 
@@ -43,6 +45,11 @@ def assemble(root: Path, commit: str, folder: Path) -> None:
         ["git", "archive", commit, *FROM_RELEASE, *modules], cwd=root, capture_output=True, check=True
     )
     subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, capture_output=True, check=True)
+    for module in modules:
+        text = (folder / module).read_text(encoding="utf-8")
+        for old, new in MOVED.items():
+            text = text.replace(f"from corgi.{old}.", f"from corgi.{new}.")
+        (folder / module).write_text(text, encoding="utf-8")
     for path in root.iterdir():
         if not (folder / path.name).exists():
             (folder / path.name).symlink_to(path)

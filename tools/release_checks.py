@@ -80,7 +80,8 @@ JOURNAL = "--journal=$RESULTS/journal --keep-passed"  # the folder already ident
 SIMULATOR = '.venv/bin/corgi sim --seed 1 --seeds 500 --jobs 2 --keep-going --journal "$RESULTS/seeds.jsonl"'
 PAST_FAILURES = f'make campaign ARGS="-k formerly_failing_seed tests/sim tests/model {JOURNAL}"'
 FAULTS_FOLDER = "../shared/faults"
-FAULTS = f".venv/bin/pip install pyuwsgi && .venv/bin/python -m tools.fault_programs {FAULTS_FOLDER}"
+FAULT_PROGRAMS = "apt-get install --yes --no-install-recommends faketime && .venv/bin/pip install psutil pyuwsgi"
+FAULTS = f"{FAULT_PROGRAMS} && .venv/bin/python -m tools.fault_programs {FAULTS_FOLDER}"
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
 CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
