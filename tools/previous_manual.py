@@ -25,8 +25,14 @@ BROKEN = {
     "tests/docs/test_guides.py::test_the_code_of_a_guide_runs[steering-jobs]": "mq.groups.create()",
     "tests/docs/test_guides.py::test_guide_holds_for_any_placement[steering-jobs-": "mq.groups.create()",
 }
-# The internal packages that those tests import, and where they are now.
-MOVED = {"auth": "base.auth", "runtime": "server.runtime", "state": "core.state", "tls": "wire.tls"}
+# The internals that those tests use, and what has replaced them.
+MOVED = {
+    "from corgi.auth.": "from corgi.base.auth.",
+    "from corgi.runtime.": "from corgi.server.runtime.",
+    "from corgi.tls.": "from corgi.wire.tls.",
+    "from corgi.state.topics import default_anchor": "from corgi.core.state.topics import family_anchor",
+    "default_anchor(one, groups)": "family_anchor(one, groups) % groups",
+}
 FROM_RELEASE = ("README.md", "docs", "examples", "deploy")
 
 
@@ -48,7 +54,7 @@ def assemble(root: Path, commit: str, folder: Path) -> None:
     for module in modules:
         text = (folder / module).read_text(encoding="utf-8")
         for old, new in MOVED.items():
-            text = text.replace(f"from corgi.{old}.", f"from corgi.{new}.")
+            text = text.replace(old, new)
         (folder / module).write_text(text, encoding="utf-8")
     for path in root.iterdir():
         if not (folder / path.name).exists():
