@@ -28,7 +28,7 @@ from corgi.core.state.commands import Owner
 from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
 
-ROUND_UNITS_MAX = 128  # reset together, so that applying their commands does not block the event loop
+ROUND_UNITS_MAX = 64  # reset together, so that applying their commands does not block the event loop
 
 # Appends a batch to `__checkpoints`, unless this reset has already changed that cursor or settled set.
 AppendOnce = Callable[[GroupId, bytes], Coroutine[Any, None, None]]
