@@ -23,7 +23,7 @@ CHART = DEPLOY / "helm" / "corgi"
 RELEASE, NAMESPACE = "mq", "prod"
 SERVICE = f"{RELEASE}.{NAMESPACE}.svc.cluster.local"
 CLUSTER_ID = "c0" * 16
-RELEASE_0_3_0 = "f55f736c"
+RELEASES = {"0.3.0": "f55f736c", "0.9.0": "0319af0f"}
 WORKLOADS = ("StatefulSet", "Deployment", "Job", "CronJob")
 
 Manifest = dict[str, Any]
@@ -120,9 +120,10 @@ def chart_with_only(name: str, folder: Path) -> Path:
     return chart
 
 
-def unpack_release(folder: Path, *paths: str) -> Path:
-    """Write these paths of release 0.3.0 into ``folder``, and return it."""
-    done = subprocess.run(["git", "archive", RELEASE_0_3_0, *paths], cwd=ROOT, capture_output=True, check=True)
+def unpack_release(version: str, folder: Path, *paths: str) -> Path:
+    """Write these paths of a release into ``folder``, and return it."""
+    commit = RELEASES[version]
+    done = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=True)
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         for member in archive:
             if (content := archive.extractfile(member)) is not None:

@@ -327,7 +327,7 @@ def test_resizing_changes_no_pod_template(full: Manifests) -> None:
 @pytest.mark.parametrize("reuse_values", [False, True])
 @pytest.mark.integration("git-history")
 def test_a_release_of_0_3_0_keeps_its_immutable_fields(tmp_path: Path, reuse_values: bool) -> None:
-    old_chart, chart = unpack_release(tmp_path, "deploy/helm") / "deploy/helm/corgi", tmp_path / "new"
+    old_chart, chart = unpack_release("0.3.0", tmp_path, "deploy/helm") / "deploy/helm/corgi", tmp_path / "new"
     shutil.copytree(CHART, chart)
     if reuse_values:
         shutil.copy(old_chart / "values.yaml", chart)
