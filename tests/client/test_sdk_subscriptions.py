@@ -152,15 +152,16 @@ async def test_large_backlog_does_not_block_the_event_loop(mq: corgi.Corgi, name
     assert turns >= 3
 
 
-async def test_partitions_without_a_start_offset_are_read_from_the_oldest(mq: corgi.Corgi, name: str) -> None:
+async def test_partitions_without_a_start_offset_have_the_default_start(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     await mq.publish_many(name, [corgi.Message(value=b"", partition=number % 3) for number in range(6)])
     await mq.topics.trim(name, {2: 1})
     expected = [(0, 1), (1, 0), (1, 1), (2, 1)]
     assert [(m.partition, m.offset) async for m in mq.replay(name, {0: 1})] == expected
-    assert sorted((m.partition, m.offset) for m in await read(mq.subscribe(name, start={0: 1}), 4)) == expected
-    chosen = await read(mq.subscribe(name, start={0: 1}, partitions=[0, 2]), 2)
-    assert {(m.partition, m.offset) for m in chosen} == {(0, 1), (2, 1)}
+    subscription = mq.subscribe(name, start={0: 1})
+    await subscription.ready()
+    await mq.publish(name, b"", partition=2)
+    assert {(m.partition, m.offset) for m in await read(subscription, 2)} == {(0, 1), (2, 2)}
     with pytest.raises(CorgiError, match="unknown-partition"):
         await anext(mq.subscribe(name, start={3: 0}))
 
