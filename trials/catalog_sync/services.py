@@ -99,8 +99,8 @@ def table() -> None:
 
 def cache() -> None:
     """Subscribe again every 40 changes, from the offsets seen so far."""
-    offsets = {0: 0}
     with corgi.connect_sync() as mq:
+        offsets = mq.topics.offsets("changes", "earliest")
         while True:
             with mq.topic("changes", Change).subscribe(start=dict(offsets)) as changes:
                 for message in itertools.islice(changes, 40):
