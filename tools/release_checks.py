@@ -85,7 +85,8 @@ FAULTS = f"{FAULT_PROGRAMS} && .venv/bin/python -m tools.fault_programs {FAULTS_
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
 CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
-CONTAINERS = "apt-get install --yes --no-install-recommends systemd-container && make containers"
+CONTAINER_PROGRAMS = "buildah podman crun debootstrap systemd-container iproute2"
+CONTAINERS = f"apt-get install --yes --no-install-recommends {CONTAINER_PROGRAMS} && make containers"
 KUBERNETES = "sh tools/install-kubernetes.sh .programs/kubernetes && make kubernetes"
 KUBERNETES_PAGE = "docs/guides/operations/kubernetes.md"
 LOWEST_PAGES = (*GUIDES, "docs/internals/protocol.md", "docs/reference/compatibility.md", "docs/reference/status.md")
