@@ -29,7 +29,7 @@ BOUNDED = {
     ),
     "caches with a limit": (
         "Values.tail", "Values._cache", "BatchCache._batches", "Boundaries._cache", "ObjectCache._heads",
-        "ObjectCache._cached", "ObjectReads._visits",
+        "ObjectCache._cached", "ObjectReads._visits", "Outlines._outlines",
     ),
     "rebuilt when most entries are stale": ("Scheduler.heap", "Scheduler._due"),
     "replaced by the next listing": ("Groups._topic_names",),

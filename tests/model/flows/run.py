@@ -83,10 +83,14 @@ class FlowRun(Run):
     async def send(self, flow, name):
         flow.offered[name].append(value := next(self.numbers))
         flow.offered_at[value] = self.site.now()
+        was_read = name in flow.seen
         counts = await self.mq.job(flow.id).send(name, value)
         self.say(f"sending {value} to {name} of {flow.id} returns {counts}")
-        if counts and name in flow.sent_at:
-            raise Mismatch("a second value counts", flow.id, name)
+        if counts and name in flow.sent_at:  # it is kept for a mailbox until the flow waits, and the first one counts
+            if was_read:
+                raise Mismatch("a second value counts", flow.id, name)
+            flow.offered[name].remove(value)
+            return
         if counts:
             flow.sent_at[name] = self.site.now()
             flow.offered[name] = [value]
