@@ -15,8 +15,8 @@ from tools.kubernetes.programs import FOLDER, ROOT, ClusterError
 PAUSE = "localhost/pause:1"
 CHECKOUT = "localhost/corgi:checkout"
 # The first release whose chart has run on a real Kubernetes.
-RELEASE = "localhost/corgi:0.7.0"
-RELEASE_COMMIT = "6c8fe529"
+RELEASE = "localhost/corgi:0.9.0"
+RELEASE_COMMIT = "0319af0f"
 
 _SOURCES = ("deploy/Containerfile", "pyproject.toml", "requirements.txt", "src")
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
