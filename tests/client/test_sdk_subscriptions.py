@@ -162,6 +162,10 @@ async def test_partitions_without_a_start_offset_have_the_default_start(mq: corg
     await subscription.ready()
     await mq.publish(name, b"", partition=2)
     assert {(m.partition, m.offset) for m in await read(subscription, 2)} == {(0, 1), (2, 2)}
+    chosen = mq.subscribe(name, start={0: 2}, partitions=[0, 2])
+    await chosen.ready()
+    assert chosen.statistics().position == {0: 2, 2: 3}
+    chosen.close()
     with pytest.raises(CorgiError, match="unknown-partition"):
         await anext(mq.subscribe(name, start={3: 0}))
 
