@@ -16,6 +16,7 @@ from sdk_support import (
 
 import corgi
 from corgi import CorgiError
+from suites.known_issues import expect
 from waiting import PATIENCE_S, eventually
 
 
@@ -168,6 +169,16 @@ async def test_partitions_without_a_start_offset_have_the_default_start(mq: corg
     chosen.close()
     with pytest.raises(CorgiError, match="unknown-partition"):
         await anext(mq.subscribe(name, start={3: 0}))
+
+
+@pytest.mark.known_issue("partial-start-skips-messages")
+async def test_reader_that_resumes_from_the_offsets_it_has_seen_skips_nothing(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, partitions=2)
+    seen = await mq.publish(name, b"seen", partition=0)
+    await mq.publish(name, b"stored meanwhile", partition=1)
+    async with mq.subscribe(name, start={0: seen.offset + 1}) as subscription:
+        await subscription.ready()
+        expect(subscription.statistics().position, {0: 1, 1: 0})
 
 
 async def test_cancelled_read_loses_no_message(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
