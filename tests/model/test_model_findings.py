@@ -48,9 +48,7 @@ from model.jobs.steering import (
     RunAllNow,
 )
 from model.jobs.timing import CancelTimer, DeleteSchedule, FireSchedule, FireTimer, PutSchedule
-from model.states import Mismatch
 from model.steps import LONG_S, SHORT_S, During, Fault, Outage, Together, Wait
-from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -814,11 +812,6 @@ def test_job_that_is_too_old_stays_withheld_when_its_batch_joins_a_chunk():
     )
 
 
-@pytest.mark.known_issue("reset-overtakes-a-first-filter")
 def test_revoked_job_is_examined_before_it_starts_again():
     steps = StartWorker(worker=20), SubmitBatch(first=29, keys="---"), SetFilter(kind="x"), Reset()
-    try:
-        JobRun.check(*steps, seed=78, features=["keyless", "results"])
-    except Mismatch as error:
-        expect("a job starts although it is settled" in str(error), False)
-        raise
+    JobRun.check(*steps, seed=78, features=["keyless", "results"])

@@ -64,7 +64,7 @@ class Dispatcher:
         self.scanner = Scanner(backlog, queues, host)
         self.handover = Handover(backlog, leases, queues, host.scope)
         self.in_flight = InFlight(backlog, leases, queues, self.handover, host)
-        self.withheld = Withheld(backlog, self.in_flight, host)
+        self.withheld = Withheld(backlog, self.scanner, self.in_flight, host)
         self.throttle = Throttle(backlog, leases, queues, host)
         turns = Turns(backlog, leases, queues, self.scanner, self.withheld, self.throttle, host)
         self.returns = Returns(backlog, leases, queues, self.scanner, self.handover, self.withheld, self.throttle, host)

@@ -78,6 +78,12 @@ class Scanner:
             self._has_resumed = True
 
     @property
+    def unexamined_from(self) -> Offset:
+        """The offset from which messages wait for the consumer group's filter."""
+        log = self._source.log
+        return self.examined_end() if log.filters else log.end
+
+    @property
     def readable_end(self) -> Offset:
         """The offset before which messages may be delivered."""
         log = self._source.log
@@ -137,9 +143,7 @@ class Scanner:
         end = source.covered_to(self._queues.scanned_to)
         if end < log.end:
             source.wanted = min(source.wanted, end)
-        if log.filters:
-            end = min(end, self.examined_end())
-        return min(end, self.readable_end)
+        return min(end, self.unexamined_from, self.readable_end)
 
     def _scan_tail(self, step: Step) -> None:
         """Admit the queues of the newest messages, if the scan is far behind them."""

@@ -184,6 +184,7 @@ class Turns:
         return (
             (first <= self._backlog.settled.floor or first <= min(offsets))
             and (not settling or settling.isdisjoint(offsets))
+            and (not self._backlog.source.log.filters or max(offsets) < self._scanner.unexamined_from)
             and self._leases.in_flight.keys().isdisjoint(offsets)
             and not self._backlog.settled.has_any(offsets)
         )
@@ -219,6 +220,7 @@ class Turns:
         withheld, in_flight, tries_end = self._withheld, self._leases.in_flight, settled.tries.end
         open_from = settled.open_from() if limit > 1 else inf
         last_in_flight = queue.out[-1] if queue.out else NO_OFFSET
+        may_be_unexamined = queue.single and self._backlog.source.log.filters
         while len(given) < limit:
             if not queue.known and queue.more:
                 self._scanner.look_up(queue, max(limit - len(given), KNOWN_MAX))
@@ -232,7 +234,7 @@ class Turns:
                 break
             failed_before = offset < tries_end and offset in settled.tries
             may_block = failed_before or withheld.pauses or withheld.settling or offset < withheld.too_old
-            if may_block and (until_ms := withheld.until_ms(queue, offset)):
+            if (may_block or may_be_unexamined) and (until_ms := withheld.until_ms(queue, offset)):
                 queue.known.insert(0, offset)
                 if not given and not queue.out:
                     self._wait(queue, offset, until_ms)

@@ -9,12 +9,16 @@ from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.in_flight import InFlight
 from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.scanner import Scanner
 
 SETTLING_MS = 100  # between checks of a message whose settlement is being written
 
 
 class Withheld:
     """The reasons, besides the retry table, for which a message waits.
+
+    A message also waits for its consumer group's filter. The scan finds none before that, but a single that returns
+    from a taker is not looked up again.
 
     Attributes:
         settling: Messages whose settlement is being written, or that are ``ending``.
@@ -24,20 +28,25 @@ class Withheld:
             later leader might otherwise deliver them after their successors.
     """
 
-    __slots__ = ("_backlog", "_host", "_in_flight", "_written", "ending", "pauses", "settling", "too_old")
+    __slots__ = ("_backlog", "_host", "_in_flight", "_scanner", "_written", "ending", "pauses", "settling", "too_old")
 
-    def __init__(self, backlog: Backlog, in_flight: InFlight, host: DispatcherHost) -> None:
+    def __init__(self, backlog: Backlog, scanner: Scanner, in_flight: InFlight, host: DispatcherHost) -> None:
         self.settling: set[Offset] = set()
         self.ending: set[Offset] = set()
         self.pauses: dict[Offset, int] = {}
         self.too_old = Offset(0)
         self._written: set[Offset] = set()  # between ``begin_settling`` and ``end_settling``
         self._backlog = backlog
+        self._scanner = scanner
         self._in_flight = in_flight
         self._host = host
 
     def __contains__(self, offset: Offset) -> bool:
-        return offset < self.too_old or offset in self.settling or offset in self.pauses
+        return self._awaits_write(offset) or offset in self.pauses
+
+    def _awaits_write(self, offset: Offset) -> bool:
+        """Return whether a settlement, an expiry or an examination of this message has yet to be recorded."""
+        return offset in self.settling or not self.too_old <= offset < self._scanner.unexamined_from
 
     def add(self, offsets: Iterable[Offset], until_ms: int) -> list[Offset]:
         """Deliver these messages to nobody before ``until_ms``. Return those that were not in flight already."""
@@ -71,7 +80,7 @@ class Withheld:
     def until_ms(self, queue: Queue, offset: Offset) -> int:
         """Return the time before which a message must not be delivered, or 0."""
         now_ms = self._host.steady_ms()
-        if offset in self.settling or offset < self.too_old:
+        if self._awaits_write(offset):
             return now_ms + SETTLING_MS
         if self.pauses.get(offset, 0) > now_ms:
             return self.pauses[offset]
