@@ -29,7 +29,8 @@ class Partition:
     def __init__(self, level: levels.Level = levels.NEWEST, **settings: str) -> None:
         self.node = node = OneNode(groups=1)
         self.group = node.groups[0]
-        self.topic = node.create(config=KEPT | settings)
+        self.settings = KEPT | settings
+        self.topic = node.create(config=self.settings)
         self.group.machine.level = level  # also a level below SERVED, as in the log of an earlier release
         self.log = node.log(self.topic, 0)
         self.retention = Retention(node, node.timekeeper.deletion_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
@@ -50,7 +51,7 @@ class Partition:
         data, cursors = b"".join(batches), (CopiedCursor("g", 0, committed),)
         entry = MirrorEntry(self.topic, 0, 0, len(data), round=0, cursors=cursors)
         self.run(CommandKind.MIRRORED, encode_mirrored([entry], data))
-        settings = KEPT | {"mirror": "promoted"}
+        settings = self.settings | {"mirror": "promoted"}
         self.run(CommandKind.PARTITION_OPEN, encode_partition_open(self.topic, [0], self.log.version + 1, settings))
 
     def merge(self) -> None:
@@ -72,8 +73,9 @@ class Partition:
 
 
 @pytest.mark.parametrize("level", [levels.MIRRORS, levels.NEWEST])
-def test_start_stays_in_a_leading_gap(level: levels.Level) -> None:
-    one = Partition(level, mirror="following")
+@pytest.mark.parametrize("queues", ["false", "true"])
+def test_start_stays_in_a_leading_gap(level: levels.Level, queues: str) -> None:
+    one = Partition(level, mirror="following", queues=queues)
     one.promote(one.batch(NOW, 6))
     assert (one.start_after(3), one.start_after(4)) == (0, 7)
 

@@ -197,7 +197,9 @@ class Retention(Service):
         if log.mirror is not None:
             return start
         start = self._within_chunk(group, log, start, now_ms)
-        if start <= log.start or log.topic < FIRST_USER_TOPIC or log.settings.queues:
+        if not log.count or start <= max(log.start, log.entry(0).base_offset):  # it would delete nothing
+            return log.start
+        if log.topic < FIRST_USER_TOPIC or log.settings.queues:
             return start
         if log.settings.mirror:  # a mirror ends gaps with empty batches, which have no age of their own
             start = self._boundaries.after_messages(group, log, start)
