@@ -16,7 +16,6 @@ from sdk_support import (
 
 import corgi
 from corgi import CorgiError
-from suites.known_issues import expect
 from waiting import PATIENCE_S, eventually
 
 
@@ -153,32 +152,30 @@ async def test_large_backlog_does_not_block_the_event_loop(mq: corgi.Corgi, name
     assert turns >= 3
 
 
-async def test_partitions_without_a_start_offset_have_the_default_start(mq: corgi.Corgi, name: str) -> None:
+async def test_replay_reads_partitions_without_a_start_offset(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     await mq.publish_many(name, [corgi.Message(value=b"", partition=number % 3) for number in range(6)])
     await mq.topics.trim(name, {2: 1})
     expected = [(0, 1), (1, 0), (1, 1), (2, 1)]
     assert [(m.partition, m.offset) async for m in mq.replay(name, {0: 1})] == expected
-    subscription = mq.subscribe(name, start={0: 1})
-    await subscription.ready()
-    await mq.publish(name, b"", partition=2)
-    assert {(m.partition, m.offset) for m in await read(subscription, 2)} == {(0, 1), (2, 2)}
-    chosen = mq.subscribe(name, start={0: 2}, partitions=[0, 2])
-    await chosen.ready()
-    assert chosen.statistics().position == {0: 2, 2: 3}
-    chosen.close()
+
+
+@pytest.mark.parametrize("partitions", [None, [0, 1]])
+async def test_subscription_refuses_a_partial_start(mq: corgi.Corgi, name: str, partitions: list[int] | None) -> None:
+    await mq.topics.create(name, partitions=2)
+    with pytest.raises(CorgiError, match="no offset for partition 1") as refused:
+        await anext(mq.subscribe(name, start={0: 0}, partitions=partitions))
+    assert "partitions=list(start)" in refused.value.hint
     with pytest.raises(CorgiError, match="unknown-partition"):
         await anext(mq.subscribe(name, start={3: 0}))
 
 
-@pytest.mark.known_issue("partial-start-skips-messages")
-async def test_reader_that_resumes_from_the_offsets_it_has_seen_skips_nothing(mq: corgi.Corgi, name: str) -> None:
+async def test_reader_resumes_from_completed_offsets(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=2)
     seen = await mq.publish(name, b"seen", partition=0)
     await mq.publish(name, b"stored meanwhile", partition=1)
-    async with mq.subscribe(name, start={0: seen.offset + 1}) as subscription:
-        await subscription.ready()
-        expect(subscription.statistics().position, {0: 1, 1: 0})
+    start = await mq.topics.offsets(name, "earliest") | {0: seen.offset + 1}
+    assert [message.value for message in await read(mq.subscribe(name, start=start), 1)] == [b"stored meanwhile"]
 
 
 async def test_cancelled_read_loses_no_message(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:

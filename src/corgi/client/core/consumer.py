@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from corgi.base.backoff import Backoff
@@ -181,20 +181,13 @@ class Consumer:
     def _populate(self, subscription: Subscription, route: TopicRoute) -> None:
         """Create the missing streams. Partitions added to the topic later are read from their beginning."""
         first = not subscription.streams
-        wanted = subscription.wanted
-        if wanted is None and isinstance(subscription.start, dict):
-            wanted = (*range(route.partitions), *subscription.start)  # so that an unknown one is refused
-        for partition in range(route.partitions) if wanted is None else wanted:
+        wanted = range(route.partitions) if subscription.wanted is None else subscription.wanted
+        if first and (refusal := _refusal(route, wanted, subscription.start)):
+            subscription.fail(refusal)
+            return
+        for partition in wanted:
             if partition in subscription.streams:
                 continue
-            if not 0 <= partition < route.partitions:
-                subscription.fail(
-                    CorgiError(
-                        "unknown-partition",
-                        f"{route.name} has no partition {partition}; it has {route.partitions} partitions",
-                    )
-                )
-                return
             start = subscription.start_of(partition) if first else _FROM_THE_START
             backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
             stream = Stream(subscription, route.topic, partition, route.groups[partition], start, backoff)
@@ -367,3 +360,22 @@ def _offsets_error(count: int, answer: WireMessage) -> CorgiError | None:
 
 def _ignore(_: Answer, __: memoryview) -> None:
     """Discard a response."""
+
+
+def _refusal(route: TopicRoute, wanted: Sequence[int], start: Start | dict[int, Start]) -> CorgiError | None:
+    """Return why a subscription cannot start at these positions.
+
+    A partition without one has no safe default: a reader that resumes needs all of its messages, and one that follows
+    a receipt needs none.
+    """
+    named = start if isinstance(start, dict) else wanted
+    for partition in (*wanted, *named):
+        if not 0 <= partition < route.partitions:
+            text = f"{route.name} has no partition {partition}; it has {route.partitions} partitions"
+            return CorgiError("unknown-partition", text)
+    if missing := sorted(set(wanted).difference(named)):
+        text = f"start has no offset for partition {missing[0]} of {route.name}"
+        complete = f'mq.topics.offsets({route.name!r}, "earliest")'
+        hint = f"pass partitions=list(start) to read only those; to resume, add the others from {complete}"
+        return CorgiError("invalid-argument", text, hint=hint)
+    return None

@@ -197,7 +197,7 @@ class Subscription:
     def start_of(self, partition: int) -> Start:
         """Return the start position of one of the subscription's original partitions."""
         if isinstance(self.start, dict):
-            return self.start.get(partition, Start("latest"))
+            return self.start[partition]
         return self.start
 
     def window(self, ahead_bytes: float) -> int:
