@@ -112,7 +112,6 @@ def watch(engine: sa.Engine) -> None:
     if not sa.event.contains(engine.dialect, "handle_error", _record_error):
         sa.event.listen(engine.dialect, "handle_error", _record_error)
         sa.event.listen(engine.pool, "checkout", _commit_deferred)
-    # Before SQLAlchemy 2.0.38, a connection of an engine with execution options cannot have listeners of its own.
     if not sa.event.contains(engine, "before_cursor_execute", _skip_boundary):
         sa.event.listen(engine, "before_cursor_execute", _skip_boundary, retval=True)
         if engine.dialect.driver == "psycopg2":
