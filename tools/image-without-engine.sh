@@ -7,7 +7,7 @@
 # Debian's system is the base of the image and the unit's machine. Both have the Containerfile's Python.
 download() {
     if [ ! -e "$work/debian.done" ]; then
-        debootstrap --variant=minbase --include=systemd,dbus bookworm "$work/debian"
+        debootstrap --variant=minbase --include=systemd,dbus,ca-certificates bookworm "$work/debian"
         touch "$work/debian.done"
     fi
     download_wheels python "$(sed -n 's/^ARG PYTHON_IMAGE=python:\([0-9.]*\).*/\1/p' "$run/source/deploy/Containerfile")"

@@ -203,6 +203,13 @@ def test_ca_bundle_is_trusted(bucket, tmp_path, monkeypatch):
     assert failure(open_store, location).code == "invalid-argument"
 
 
+@pytest.mark.usefixtures("bucket")
+def test_missing_system_certificates_are_named(tmp_path, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "absent"))
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    assert "No CA certificates" in failure(open_store, LOCATION).message
+
+
 @pytest.mark.usefixtures("profiles")
 def test_profile_variable_applies_without_key_variables(bucket, monkeypatch):
     monkeypatch.setenv("AWS_PROFILE", "other")

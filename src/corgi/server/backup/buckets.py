@@ -33,6 +33,7 @@ UNANSWERED_ATTEMPTS = 3  # a server that has never answered is probably a wrong 
 
 _STATUS = re.compile(r"(?:status code|\bstatus|\(code): (\d{3})\b")  # the last form is from Azure's deletions
 _CODE = re.compile(r"<Code>(\w+)</Code>")
+_CAUSE = re.compile(r'General\(\s*"([^"]+)"')  # of a client that cannot be built
 _BAD_RANGE = re.compile(r"non-partial response|Content-Range|Wanted range|Range started|Requested \d+\.\.")
 _NO_OBJECT = ("NoSuchKey", "BlobNotFound")
 _NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
@@ -63,6 +64,8 @@ class _RequestError(Exception):
         self.reason = " ".join(text.partition("Debug source")[0].split())[:600]
         if "TimedOut" in text:
             self.reason += ": timed out"
+        if cause := _CAUSE.search(text):
+            self.reason += f": {cause[1]}"
         super().__init__(self.reason)
         status = _STATUS.search(text)
         code = _CODE.search(text)
