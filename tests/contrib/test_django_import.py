@@ -3,6 +3,7 @@
 import subprocess
 import sys
 
+import django
 import pytest
 
 pytestmark = pytest.mark.long
@@ -15,6 +16,7 @@ CorgiBackend("default", {})
 """
 
 
+@pytest.mark.skipif(django.VERSION < (6,), reason="django_tasks is the only task framework of this Django")
 @pytest.mark.parametrize("apps", [[], ["django_tasks"]])
 def test_backend_that_is_imported_early_refuses_only_another_framework(apps):
     done = subprocess.run([sys.executable, "-c", PROGRAM, *apps], capture_output=True, text=True, check=False)

@@ -12,7 +12,7 @@ from typing import Any
 import celery_tasks
 import dramatiq
 import pytest
-from celery import Celery, chord, group, signals
+from celery import Celery, chord, group, signals, version_info
 from celery.exceptions import ChordError, TaskRevokedError
 from dramatiq.results import ResultFailure, Results
 from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
@@ -157,6 +157,8 @@ WORKFLOWS = {
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)
 def test_celery_workflow_ends_with_its_task(app: Celery, servers: str, prefix: str, workflow: str) -> None:
+    if workflow == "chord into a chain" and version_info < (5, 6):
+        pytest.skip("this Celery cannot store the failure of a chord whose body is a chain, in any backend")
     result = WORKFLOWS[workflow](app.tasks["size"].si("a"), lambda: app.tasks["echo"].si(1)).delay()
     revoke(app, cancelled(servers, f"{prefix}.celery", "size"))
     for last in getattr(result, "results", [result]):
