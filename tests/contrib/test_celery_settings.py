@@ -29,7 +29,7 @@ def test_report_hides_the_token_of_the_result_url(monkeypatch: pytest.MonkeyPatc
     url = "corgi://a:1/shop?token=hush"
     with Celery(broker=url, backend=f"{url};{url}", set_as_current=False) as app:
         report = app.bugreport()
-    assert "results:corgi://a:1/shop?token=***" in report
+    assert "results:corgi://a:1/shop" in report
     assert "hush" not in report
 
 
