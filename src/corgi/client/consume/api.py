@@ -105,8 +105,8 @@ class ConsumerApi(SubmitApi):
             group: The consumer group, if any.
             start: `"earliest"`, `"latest"`, an offset, an aware datetime or `{partition: offset}`. By default,
                 a consumer group starts at the oldest message, and a broadcast or a reader without a group at the end.
-                In a consumer group, this applies only to partitions without a committed offset. Without one, a
-                mapping must name every partition that is read.
+                In a consumer group, this applies only to partitions without a committed offset, and those that a
+                mapping leaves out start at their oldest message. Without a group, it must name all that are read.
             partitions: The partitions to read, without a consumer group. By default all, including those added later.
             prefetch_bytes: How much to receive ahead of the application. 0 uses the client's setting.
             read: `"uncommitted"` also delivers messages of open and aborted transactions.

@@ -376,6 +376,6 @@ def _refusal(route: TopicRoute, wanted: Sequence[int], start: Start | dict[int, 
     if missing := sorted(set(wanted).difference(named)):
         text = f"start has no offset for partition {missing[0]} of {route.name}"
         complete = f'mq.topics.offsets({route.name!r}, "earliest")'
-        hint = f"pass partitions=list(start) to read only those; to resume, add the others from {complete}"
+        hint = f"to resume, add the others from {complete}; to ignore them, pass partitions=list(start)"
         return CorgiError("invalid-argument", text, hint=hint)
     return None
