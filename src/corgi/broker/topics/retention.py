@@ -6,7 +6,8 @@ agree on (``broker.time.timekeeper``). A batch with a future timestamp, or with 
 it. The newest batch of a partition is exempt from the size limit, but not from the age limit.
 
 The start stops after the last deleted message. A committed offset may be in a gap that follows it. If that offset fell
-out of range, a Kafka consumer would by default skip to the end of the partition.
+out of range, a Kafka consumer would by default skip to the end of the partition. On a topic with queues, the state
+moves the start on to the next batch (``starts_in_gaps``).
 
 Only a later value dates the slots after the timeline's last mark. An idle group has none, so its leader proposes one
 TICK if a batch is aged by its slot. Compaction and the age limit of queues rely on that too.
