@@ -815,3 +815,12 @@ def test_job_that_is_too_old_stays_withheld_when_its_batch_joins_a_chunk():
 def test_revoked_job_is_examined_before_it_starts_again():
     steps = StartWorker(worker=20), SubmitBatch(first=29, keys="---"), SetFilter(kind="x"), Reset()
     JobRun.check(*steps, seed=78, features=["keyless", "results"])
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+def test_new_leader_examines_revoked_jobs(node, monkeypatch):
+    monkeypatch.setattr(Reset, "can_meet", lambda *_: True)  # no job ends during this reset
+    steps = StartWorker(worker=20), SubmitBatch(first=29, keys="---"), SetFilter(kind="x")
+    JobRun.check(
+        *steps, During(Reset(), Fault("kill", node), 20), seed=78, features=["keyless", "results", "three_nodes"]
+    )

@@ -61,6 +61,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         spent: The messages that it has started and given up. The others that it returns are refunded to the rates.
         host: The name of its machine, for operators.
         declaration: That of the function which it runs. Only partition 0 needs it.
+        resets: That of the ``WorkReply`` under which it received ``held``, or -1.
     """
 
     TYPE: ClassVar[int] = 34
@@ -87,6 +88,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     host: str = ""
     release: str = ""
     declaration: Declaration | None = None
+    resets: int = -1
 
     def check(self) -> None:
         if self.declaration is not None:

@@ -120,7 +120,7 @@ class WorkerSessions(Service):
         attachment = Attachment(
             client, message.number, message.room, message.session_ms, session, delegated,
             message.sleeps, message.delegated, message.attempts_max,
-            message.host, message.release, message.declaration,
+            message.host, message.release, message.declaration, message.resets if message.held else -1,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)

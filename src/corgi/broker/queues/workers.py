@@ -46,6 +46,7 @@ class Attachment(NamedTuple):
     host: str = ""
     release: str = ""
     declaration: Declaration | None = None
+    held_resets: int = -1  # the group's count of resets when it received the messages that it holds, if any
 
 
 class Worker:
@@ -297,6 +298,13 @@ class Worker:
 def awaits_reports(work: GroupConsumers) -> bool:
     """Return whether this leader has yet to learn which jobs the workers of an earlier one hold."""
     return bool(work.absent) or any(isinstance(report.taker, Worker) for report in work.dispatch.handover.reports)
+
+
+def revoked_reports(work: GroupConsumers) -> set[Offset]:
+    """Return the messages that workers have reported, although a reset has revoked them."""
+    workers = cast("Iterable[Worker]", work.workers.values())
+    current = -1, work.dispatch.settled.resets
+    return {offset for worker in workers if worker.attachment.held_resets not in current for offset in worker.out}
 
 
 def is_waiting_suspect(consumers: GroupConsumers, offset: Offset) -> bool:

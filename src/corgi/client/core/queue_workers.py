@@ -487,7 +487,7 @@ class QueueWorkers:
             withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
             held_unordered=tuple(work.listener.held_unordered()), attempts_max=spec.attempts_max,
             spent=None if spec.delegated or len(spent) > ROOM_MAX else tuple(spent),  # a lender may start unlisted ones
-            host=self.host, release=self.release, declaration=spec.declaration,
+            host=self.host, release=self.release, declaration=spec.declaration, resets=work.resets,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:

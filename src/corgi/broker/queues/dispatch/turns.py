@@ -184,7 +184,6 @@ class Turns:
         return (
             (first <= self._backlog.settled.floor or first <= min(offsets))
             and (not settling or settling.isdisjoint(offsets))
-            and (not self._backlog.source.log.filters or max(offsets) < self._scanner.unexamined_from)
             and self._leases.in_flight.keys().isdisjoint(offsets)
             and not self._backlog.settled.has_any(offsets)
         )
