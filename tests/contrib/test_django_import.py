@@ -16,8 +16,8 @@ CorgiBackend("default", {})
 """
 
 
-@pytest.mark.skipif(django.VERSION < (6,), reason="django_tasks is the only task framework of this Django")
 @pytest.mark.parametrize("apps", [[], ["django_tasks"]])
 def test_backend_that_is_imported_early_refuses_only_another_framework(apps):
     done = subprocess.run([sys.executable, "-c", PROGRAM, *apps], capture_output=True, text=True, check=False)
-    assert (done.returncode, "before Django's settings were configured" in done.stderr) == (len(apps), bool(apps))
+    is_refused = bool(apps) and django.VERSION >= (6,)  # earlier, django_tasks is the only framework
+    assert (done.returncode, "before Django's settings were configured" in done.stderr) == (is_refused, is_refused)
