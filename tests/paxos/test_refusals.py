@@ -345,6 +345,15 @@ def test_a_leader_proposes_again_after_a_failed_handover(host: Host, cause: str)
     assert (host.replica.proposing, host.messages(Handover)) == (True, [])
 
 
+@pytest.mark.parametrize(("successor", "role"), [(THIRD, "follower"), (SECOND, "candidate")])
+def test_refusal_by_the_successor_does_not_undo_a_handover(host: Host, successor: NodeId, role: str) -> None:
+    ballot = host.lead()
+    host.has_all_heartbeats = lambda: True
+    host.replica.handover(successor)
+    host.replica.on_refuse(THIRD, Refuse(GROUP, ballot, HIGH, Slot(0)))
+    assert host.replica.role == role
+
+
 def test_only_an_established_leader_changes_the_replica_set(host: Host) -> None:
     ballot = host.stand()
     assert not host.replica.change_set(OTHER_VALUE)

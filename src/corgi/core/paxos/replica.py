@@ -288,10 +288,10 @@ class Replica:
         if sender not in self.members.bit:
             return  # an observer's promise is irrelevant, since its vote is not needed
         if proposer.tenure is not None and proposer.tenure.ballot == message.ballot:
+            # A node that refuses because of its own ballot is returning from a partition, and no other node is about to
+            # lead. The exception is the successor in a handover, whose refusal can overtake its Prepare.
+            forced = ballot_node(message.promised) == sender != proposer.tenure.handing_to
             proposer.step_down("refused")
-            # A node that refuses because of its own ballot is returning from a partition. No other node is about to
-            # lead.
-            forced = ballot_node(message.promised) == sender
             self._takeover_in(0.0 if forced else 2 * self.takeover.turn_s, forced=forced)
         elif proposer.candidate is not None and proposer.candidate.ballot == message.ballot:
             if message.promised < message.ballot and message.prefix < self.prefix:
