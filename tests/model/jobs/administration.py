@@ -285,7 +285,7 @@ class Trim(Step):
             job.deleted = True
             for group, view in job.views.items():
                 state.remove(job, group, "expired")
-                if view.holder == POLLER:
+                if view.holder == POLLER and not state.has("share_groups"):  # a member's lock keeps the key
                     state.finish(job, group, "release")
 
     async def perform(self, run, state):
