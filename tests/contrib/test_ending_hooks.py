@@ -153,10 +153,11 @@ WORKFLOWS = {
     "chord and chain in a chord": lambda first, step: chord([chord([first], step() | step())], step()),
     "group in a chord": lambda first, step: chord([first | group(step(), step())], step()),
 }
+FAILS_CHAINS = pytest.mark.skipif(version_info < (5, 7), reason="needs Celery 5.7: 5.5 cannot fail a chord's chain")
+MARKS = {"chord into a chain": FAILS_CHAINS}
 
 
-@pytest.mark.skipif(version_info < (5, 7), reason="needs Celery 5.7: 5.5 cannot fail a chord whose body is a chain")
-@pytest.mark.parametrize("workflow", WORKFLOWS)
+@pytest.mark.parametrize("workflow", [pytest.param(name, marks=MARKS.get(name, ())) for name in WORKFLOWS])
 def test_celery_workflow_ends_with_its_task(app: Celery, servers: str, prefix: str, workflow: str) -> None:
     result = WORKFLOWS[workflow](app.tasks["size"].si("a"), lambda: app.tasks["echo"].si(1)).delay()
     revoke(app, cancelled(servers, f"{prefix}.celery", "size"))
