@@ -6,6 +6,7 @@ import secrets
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -465,9 +466,8 @@ async def test_client_warns_once_of_a_single_node_that_refuses_it(admin, caplog)
 async def test_connection_to_discovered_nodes_reports_a_refused_login(broker, admin):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        gone = corgi.connect(
-            f"127.0.0.1:{unused.getsockname()[1]}", user="admin", password="wrong", connect_timeout=0.2
-        )
+        gone = corgi.connect(f"127.0.0.1:{unused.getsockname()[1]}", user="admin", password="wrong")
+        gone._options = replace(gone._options, patient=False)  # or the closed port would take the whole timeout
         known_nodes.record(gone._endpoint.addresses, admin._shell.core.routing)
         assert (await refusal(connect_with_memory(gone))).code == "authentication-failed"
 
