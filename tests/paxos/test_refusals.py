@@ -354,6 +354,19 @@ def test_refusal_by_the_successor_does_not_undo_a_handover(host: Host, successor
     assert host.replica.role == role
 
 
+@pytest.mark.parametrize("sender", [THIRD, SECOND])
+def test_former_leader_gives_its_successor_time_although_a_write_waits(host: Host, sender: NodeId) -> None:
+    ballot = host.lead()
+    host.has_all_heartbeats = lambda: True
+    host.replica.handover(THIRD)
+    host.replica.on_refuse(sender, Refuse(GROUP, ballot, HIGH, Slot(0)))
+    host.replica.want_leader()
+    host.wait(RENEWAL_S / 2)
+    assert host.replica.role == "follower"
+    host.wait(RENEWAL_S)
+    assert host.replica.role == "candidate"
+
+
 def test_only_an_established_leader_changes_the_replica_set(host: Host) -> None:
     ballot = host.stand()
     assert not host.replica.change_set(OTHER_VALUE)

@@ -290,7 +290,11 @@ class Replica:
         if proposer.tenure is not None and proposer.tenure.ballot == message.ballot:
             # A node that refuses because of its own ballot is returning from a partition, and no other node is about to
             # lead. The exception is the successor in a handover, whose refusal can overtake its Prepare.
-            forced = ballot_node(message.promised) == sender != proposer.tenure.handing_to
+            rival, successor = ballot_node(message.promised), proposer.tenure.handing_to
+            is_successor = bool(successor) and rival == successor
+            forced = rival == sender and not is_successor
+            if is_successor:
+                self.takeover.postpone(RENEWAL_S)
             proposer.step_down("refused")
             self._takeover_in(0.0 if forced else 2 * self.takeover.turn_s, forced=forced)
         elif proposer.candidate is not None and proposer.candidate.ballot == message.ballot:

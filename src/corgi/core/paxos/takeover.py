@@ -93,13 +93,13 @@ class Takeover:
         """Separate duelling proposers with a growing random delay (rule 8, takeover on write)."""
         self._late, self._heard_late = min(self._late + self._heard_late, len(CONGESTION_S) - 1), False
         self._backoff = min(self._backoff * 2, BACKOFF_MAX_S)
-        self._wait(max(self._backoff, self.turn_s) * (0.5 + self._host.jitter()))
+        self.postpone(max(self._backoff, self.turn_s) * (0.5 + self._host.jitter()))
 
     def late_promise(self, candidate: Candidate | None) -> None:
         """Record a promise for an abandoned ballot. A congested link gets no new request while it delivers those."""
         self._heard_late = True
         if self.congestion_s:
-            self._wait(2 * self.congestion_s)
+            self.postpone(2 * self.congestion_s)
             if candidate is not None:
                 candidate.heard_at = self._host.now()
 
@@ -108,11 +108,12 @@ class Takeover:
 
         Otherwise two candidates whose promises always arrive too late would pre-empt each other forever.
         """
-        self._wait(2 * self.turn_s)
+        self.postpone(2 * self.turn_s)
         if candidate is not None:
             self.back_off()
 
-    def _wait(self, seconds: float) -> None:
+    def postpone(self, seconds: float) -> None:
+        """Make no attempt for this long, except a forced one that is already planned."""
         self._not_before = max(self._not_before, self._host.now() + seconds)
         if self.at is not None and not self.forced:
             self.at = max(self.at, self._not_before)
