@@ -141,6 +141,42 @@ async def test_setting_and_removing_a_filter_while_a_worker_runs(mq):
     assert await kinds_in_trace(mq, 1) == ["filtered"]
 
 
+@pytest.mark.parametrize("key", [None, b"k"])
+@pytest.mark.parametrize(
+    "steps", ["filter reset", "reset filter", "reset expiry filter", "reset filter outage", "reset outage filter"]
+)
+async def test_first_filter_leaves_out_the_revoked_job_of_a_stalled_worker(mq, virtual_cluster, steps, key):
+    async def operate():
+        async with corgi.connect(virtual_cluster.servers) as other:
+            for step in steps.split():
+                if step == "filter":
+                    await other.groups.set_filter("mail", "jobs", PAID)
+                elif step == "reset":
+                    await other.groups.reset("mail", "jobs", "earliest")
+                elif step == "outage":
+                    virtual_cluster.outage()
+                await asyncio.sleep(13 if step == "expiry" else 0.7)
+
+    await mq.topics.create("jobs", queues=True, keyless=True, partitions=1)
+    await mq.publish("jobs", b"new", key=key, headers={"type": b"new"})
+    async with mq.receiver("jobs", group="mail") as receiver:
+        await anext(receiver)
+        operating = virtual_cluster.spawn(operate())
+        virtual_cluster.stall(16 if "expiry" in steps else 4)
+        await operating
+        await mq.publish("jobs", b"paid", key=key, headers={"type": b"paid"})
+        assert (await anext(receiver)).value == b"paid"
+
+
+async def test_first_filter_leaves_out_a_revoked_timed_lease(mq):
+    await publish(mq, ["new"])
+    assert await mq.leases.receive("orders", group="mail", wait=ROUND_S)
+    await mq.groups.reset("mail", "orders", "earliest")
+    await mq.groups.set_filter("mail", "orders", PAID)
+    await publish(mq, ["paid"])
+    assert await consume(mq) == ["paid0"]
+
+
 async def test_new_leader_spares_a_running_job_from_a_first_filter(mq, virtual_cluster):
     async def set_filter():
         async with corgi.connect(virtual_cluster.servers) as other:

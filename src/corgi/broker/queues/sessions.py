@@ -155,6 +155,8 @@ class WorkerSessions(Service):
             work.confirmed[session] = max(led_at, work.confirmed.get(session, led_at))
             worker.ready, worker.named_at = True, self._host.clock.now()
             resets = self._led.settled(part, work.name).resets
+            if attachment.held_resets < 0:
+                worker.attachment = attachment._replace(held_resets=resets)
             led_before_ms, awaited = int((now - led_at) * 1000), session in work.absent
             answer(OK, "", led_before_ms, int(part.ballot), awaited, resets, message.sleeps, worker.to_cancel())
             self._led.schedule.wake(worker)
@@ -304,10 +306,14 @@ class WorkerSessions(Service):
         A message that it ran in isolation uses an attempt, or one poison message could kill every worker. The others
         become suspects without losing one, and those that it reported as started come closer to isolation. Any may
         have started, even behind one whose acknowledgement was not sent yet. Other workers receive the messages only
-        once that is in the log.
+        once that is in the log. Messages that a reset has revoked start afresh.
         """
         work = worker.at
         worker.ended = True
+        if worker.is_revoked():
+            self._host.count("queue_workers_lost")
+            self._remove(worker)
+            return
         if work.part.retrying and any((work.name, offset) in work.part.retrying for offset in worker.out):
             self._lost[worker] = self._host.clock.now() + CHECK_S  # its own report is being written, with a backoff
             return

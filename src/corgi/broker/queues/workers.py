@@ -46,7 +46,7 @@ class Attachment(NamedTuple):
     host: str = ""
     release: str = ""
     declaration: Declaration | None = None
-    held_resets: int = -1  # the group's count of resets when it received the messages that it holds, if any
+    held_resets: int = -1  # the group's count of resets when it received its messages; -1 until that is known
 
 
 class Worker:
@@ -130,6 +130,10 @@ class Worker:
         if reported is None and not (withdrawn or self.cancelled):
             return set(self.out)
         return {*(reported or ()), *self.started, *self.acknowledging, *self.cancelled}
+
+    def is_revoked(self) -> bool:
+        """Return whether the consumer group has been reset since the worker received its messages."""
+        return self.attachment.held_resets not in (-1, self.at.dispatch.settled.resets)
 
     def running_alone(self) -> set[Offset]:
         """Return the messages that it has started in isolation. Only they use an attempt if it dies."""
@@ -300,11 +304,10 @@ def awaits_reports(work: GroupConsumers) -> bool:
     return bool(work.absent) or any(isinstance(report.taker, Worker) for report in work.dispatch.handover.reports)
 
 
-def revoked_reports(work: GroupConsumers) -> set[Offset]:
-    """Return the messages that workers have reported, although a reset has revoked them."""
+def revoked_messages(work: GroupConsumers) -> set[Offset]:
+    """Return the messages that workers still hold, although a reset has revoked them."""
     workers = cast("Iterable[Worker]", work.workers.values())
-    current = -1, work.dispatch.settled.resets
-    return {offset for worker in workers if worker.attachment.held_resets not in current for offset in worker.out}
+    return {offset for worker in workers if worker.is_revoked() for offset in worker.out}
 
 
 def is_waiting_suspect(consumers: GroupConsumers, offset: Offset) -> bool:

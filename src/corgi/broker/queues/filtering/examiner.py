@@ -23,7 +23,7 @@ from corgi.broker.queues.filtering.matching import Marks, Matcher
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
-from corgi.broker.queues.workers import awaits_reports, revoked_reports
+from corgi.broker.queues.workers import awaits_reports, revoked_messages
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.core.state.index import Entry
 from corgi.core.state.outcomes import Outcome
@@ -145,7 +145,7 @@ class Examiner:
             bits &= ~SettledByAll([settled]).bits(start, end - start)
         delivered = [at for first, stop, _ in settled.tries.runs_in(start, end) for at in range(first, stop)]
         if start < self._delivered_to[name] and (work := self._part.works.get(name)) is not None:
-            delivered += set(work.dispatch.in_flight.before(Offset(end))) - revoked_reports(work)
+            delivered += set(work.dispatch.in_flight.before(Offset(end))) - revoked_messages(work)
         for offset in delivered:
             if offset >= start:
                 bits &= ~(1 << offset - start)
