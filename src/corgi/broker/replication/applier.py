@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from corgi.base import levels
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.command import Buffer, CommandKind, iter_commands, writer_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
@@ -58,7 +58,8 @@ class Applier:
                 raise
             self.on_failed(found, slot, error)
             return
-        leading = found.replica.proposer.tenure is not None and found.replica.leading
+        tenure = found.replica.proposer.tenure  # a deposed leader may learn its successor's values before it knows
+        leading = tenure is not None and found.replica.leading and machine.timed_writer == writer_of(tenure.ballot)
         if leading:
             found.written_bytes += len(value)
         found.stopwatch.applied(value, int(self._ctx.clock.now() * 1000), leading=leading)

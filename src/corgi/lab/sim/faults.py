@@ -400,7 +400,8 @@ class Faults:
         node = self._leader()
         if node is None:
             return False
-        self.cluster.computers[node].disk.stuck_until = self.world.now + self._lasting()
+        disk = self.cluster.computers[node].disk
+        disk.stuck_until = min(self.world.now + self._lasting(), self._until)  # ``heal`` cannot end a sync early
         return True
 
     def _full_disk(self) -> bool:
