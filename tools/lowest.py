@@ -31,7 +31,9 @@ def main() -> int:
         environment = {**os.environ, "VIRTUAL_ENV": str(place)}
 
         def install(*words: str) -> None:
-            subprocess.run([resolver, "pip", "install", "--quiet", *words], check=True, cwd=ROOT, env=environment)
+            """Compile as pip does. Otherwise an old library's SyntaxWarning is an error in the test that imports it."""
+            command: list[str | Path] = [resolver, "pip", "install", "--quiet", "--compile-bytecode", *words]
+            subprocess.run(command, check=True, cwd=ROOT, env=environment)
 
         subprocess.run([resolver, "venv", "--quiet", "--python", sys.executable, place], check=True)
         install("--resolution", "lowest-direct", "--editable", ".[celery,django,dramatiq,otel,sqlalchemy,taskiq]")

@@ -80,11 +80,14 @@ def test_lasting_faults_need_a_request_and_three_nodes(tmp_path: Path) -> None:
     assert not ChaosOptions(tmp_path, 1, nodes=2, faults=tuple(LASTING_FAULTS)).kinds
 
 
+RELATIVE = ("crawling-disk", "starved-cpu")  # these are recognised only if the other nodes are much faster
+
+
 @pytest.mark.campaign
 @pytest.mark.long
 @pytest.mark.parametrize("network", ["auto", "proxies"])
 @pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=[pytest.mark.alone] if kind == "starved-cpu" else []) for kind in LASTING_FAULTS]
+    "kind", [pytest.param(kind, marks=[pytest.mark.alone] if kind in RELATIVE else []) for kind in LASTING_FAULTS]
 )
 def test_cluster_routes_around(kind: str, network: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["chaos", "--seconds", "1", "--seed", "1", "--faults", kind, "--partitions", "3", "--rate", "10"]

@@ -9,8 +9,10 @@ import itertools
 import json
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import foreign
@@ -37,19 +39,27 @@ class Steady:
             stderr=subprocess.DEVNULL, text=True, env=foreign.environment(),
         )  # fmt: skip
         self.seen: list[tuple[int, int, float]] = []
+        self._lines: SimpleQueue[str] = SimpleQueue()
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def _read(self) -> None:
+        """Keep the pipe empty. If it is full, the client stops until the test reads again."""
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self._lines.put(line)
+        self._lines.put("")
 
     def run_until(self, at: float) -> None:
         """Wait until the client reports a record later than this time."""
-        assert self.process.stdout is not None
         while not self.seen or self.seen[-1][2] < at:
-            self._take(self.process.stdout.readline())
+            self._take(self._lines.get())
 
     def end(self) -> dict[str, Any]:
         """Stop the client, and return its final report."""
         assert self.process.stdin is not None
-        assert self.process.stdout is not None
         self.process.stdin.close()
-        *lines, last = self.process.stdout
+        *lines, last = iter(self._lines.get, "")
         assert self.process.wait(PATIENCE_S) == 0
         for line in lines:
             self._take(line)
@@ -67,6 +77,7 @@ class Steady:
     def stop(self) -> None:
         self.process.kill()
         self.process.wait()
+        self._reader.join(PATIENCE_S)
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
                 pipe.close()

@@ -247,7 +247,7 @@ async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade(tmp_path
 
     await asyncio.to_thread(cluster.start)
     try:
-        async with corgi.connect(cluster.native) as mq:
+        async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:  # stopped-worker-is-awaited
             await status_when(mq, lambda told: told["feature_level"]["level"] == old_level)
             await mq.topics.create("done", partitions=1)
             for topic in ("jobs", "plain"):

@@ -15,6 +15,7 @@ from corgi.client.consume import loop_watcher
 from corgi.client.consume.leases import keeper, queue_partition
 from corgi.client.core import queue_workers
 from corgi.wire.queue_messages import ALONE_FROM_CRASHES
+from suites.known_issues import expect
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -385,3 +386,19 @@ async def test_gathered_acknowledgements_are_sent_although_the_handlers_stall(mq
     stop.set()
     await running
     assert stats.ready + stats.running == 340
+
+
+@pytest.mark.known_issue("stopped-worker-is-awaited")
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_worker_that_stops_during_a_change_of_leader_delays_nothing(virtual_cluster, mq, name):
+    await fill(mq, name, 1)
+    [partition] = (await mq.topics.describe(name)).partitions
+    async with mq.receiver(name, group="g") as receiver:
+        [message] = await receiver.receive()
+        await message.ack()
+        virtual_cluster.nodes.kill(partition.leader)
+    await mq.publish(name, b"next", key="k")
+    began = virtual_cluster.now
+    async with corgi.connect(mq.servers) as other, other.receiver(name, group="g") as receiver:
+        await receiver.receive()
+        expect(round(virtual_cluster.now - began), 0)
