@@ -46,6 +46,7 @@ from model.jobs.steering import (
     ReplayLetter,
     RetryLetter,
     RunAllNow,
+    RunNow,
 )
 from model.jobs.timing import CancelTimer, DeleteSchedule, FireSchedule, FireTimer, PutSchedule
 from model.steps import LONG_S, SHORT_S, During, Fault, Outage, Together, Wait
@@ -824,3 +825,8 @@ def test_new_leader_examines_revoked_jobs(node, monkeypatch):
     JobRun.check(
         *steps, During(Reset(), Fault("kill", node), 20), seed=78, features=["keyless", "results", "three_nodes"]
     )
+
+
+def test_repeated_run_now_does_not_succeed_for_a_purged_job():
+    steps = PublishMany(first=2, keys="abcdefghijkl"), PurgeAll(), During(RunNow(job=5), Fault("isolate"))
+    JobRun.check(*steps, seed=1169076222, features=["cleanup"])

@@ -206,3 +206,15 @@ def test_suspect_that_never_ran_before_runs_alone_after_its_first_crash():
         features=["slices"],
         partitions=3,
     )
+
+
+def test_message_published_after_a_death_is_a_suspect_of_the_next_owner():
+    death = StartWorker(worker=1), KillWorker(worker=1)
+    later = Publish(number=2), Publish(number=3, keys="b"), StartWorker(worker=20)
+    StreamRun.check(*death, *later, Outage(kind="lost majority"), seed=1169076085)
+
+
+def test_subscription_keeps_a_key_behind_its_failing_message():
+    workers = StartWorker(worker=7), StartWorker(worker=21, kind="subscription", order="none")
+    messages = Publish(number=22, keys="b", plan="raise"), Publish(number=25, keys="b")
+    StreamRun.check(*workers, *messages, StopWorker(worker=7), seed=1169076165, features=["defaults"])

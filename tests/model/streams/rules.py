@@ -36,6 +36,7 @@ class Group(msgspec.Struct):
     exists: bool = False
     filter: str = ""
     is_rebalancing: bool = False  # during the present step
+    is_orphaned: bool = False  # its last member has died
     before_reset: dict[int, Progress] = {}  # during the step of a reset, of which members may not have heard yet
     orders: dict[int, str] = {}  # the ``order`` of each member
     progress: dict[int, Progress] = {}  # by message
@@ -60,10 +61,20 @@ class Group(msgspec.Struct):
                 progress.deaths = max(progress.deaths, progress.is_suspect) + 1
             progress.is_suspect = True
 
+    def join(self, worker, order):
+        """The successor of a dead owner suspects every message that it finds, also those that were published since."""
+        if self.is_orphaned:
+            for number in self.incomplete():
+                self.progress[number].is_suspect = True
+        self.exists, self.is_orphaned = True, False
+        self.orders[worker] = order
+        self.rebalance()
+
     def leave(self, worker, *, killed):
         if killed:
             self.lose([worker])
         del self.orders[worker]
+        self.is_orphaned = killed and not self.orders
         for progress in self.progress.values():
             if progress.holder == worker:
                 progress.holder = None

@@ -39,9 +39,8 @@ class Member:
         self._task.cancel()
 
     def _join(self, _, group):
-        group.exists = True
-        group.orders[self._step.worker] = self._step.order
-        group.rebalance()
+        step = self._step
+        group.join(step.worker, "key" if step.kind == "subscription" else step.order)  # it has no such option
 
     def _leave(self, *, killed=False):
         self._report("leaves", lambda _, group: group.leave(self._step.worker, killed=killed))

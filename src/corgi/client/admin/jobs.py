@@ -480,10 +480,10 @@ class Jobs:
                 await self.run_now(id, group=group)  # it has been published meanwhile, or was replaced
             return
         request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
-        home = int(route.groups[partition])
         expedite = partial(
-            ask_for, self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
-        )
+            ask_for, self._shell, request, s.ExpediteJobsReply,
+            group=int(route.groups[partition]), timeout_s=STEER_S, unknown_if_repeated="job-over",
+        )  # fmt: skip
         await _unless_over(expedite)
 
     @write_call
