@@ -11,10 +11,12 @@ import corgi
 from corgi.base.filters import FILTER_LABEL, FILTERS_MAX
 from corgi.broker.queues.filtering import examiner
 from corgi.broker.queues.filtering.matching import Matcher
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.client.transport.requests import ask_for
 from corgi.wire.filter_messages import SetFilter, SetFilterReply
 from corgi.wire.messages import AlterTopic, TopicReply
 from queue_transaction_support import OpenTransaction, aborted
+from waiting import eventually
 
 PAID = {"type": "paid"}
 ROUND_S = 0.2  # in virtual time; shorter than the periodic check, so that a missing wake-up shows
@@ -165,6 +167,35 @@ async def test_first_filter_leaves_out_the_revoked_job_of_a_stalled_worker(mq, v
         virtual_cluster.stall(16 if "expiry" in steps else 4)
         await operating
         await mq.publish("jobs", b"paid", key=key, headers={"type": b"paid"})
+        assert (await anext(receiver)).value == b"paid"
+
+
+async def test_expiry_of_a_worker_does_not_cross_a_reset(mq, virtual_cluster, monkeypatch):
+    write, delayed = LedPartitions.write_settlement, []
+
+    def delay_the_expiry(led, part, group, settlement, then=None):
+        if settlement.tries and not delayed:
+            delayed.append(lambda: write(led, part, group, settlement, then))
+        else:
+            write(led, part, group, settlement, then)
+
+    async def operate():
+        async with corgi.connect(virtual_cluster.servers) as other:
+            await eventually(lambda: delayed)
+            await other.groups.reset("mail", "jobs", "earliest")
+            delayed[0]()
+            await asyncio.sleep(0.7)
+            await other.groups.set_filter("mail", "jobs", PAID)
+
+    monkeypatch.setattr(LedPartitions, "write_settlement", delay_the_expiry)
+    await mq.topics.create("jobs", queues=True, keyless=True, partitions=1)
+    await mq.publish("jobs", b"new", headers={"type": b"new"})
+    async with mq.receiver("jobs", group="mail") as receiver:
+        await anext(receiver)
+        operating = virtual_cluster.spawn(operate())
+        virtual_cluster.stall(18)
+        await operating
+        await mq.publish("jobs", b"paid", headers={"type": b"paid"})
         assert (await anext(receiver)).value == b"paid"
 
 

@@ -336,7 +336,7 @@ class WorkerSessions(Service):
         again = [entry for entry in again if entry not in omitted]
 
         def noted(error: int = OK, _text: str = "") -> None:
-            if error and not work.part.ended:  # the disk may be full
+            if error and not work.part.ended:  # the disk may be full, or a reset came first
                 self._lost[worker] = self._host.clock.now() + CHECK_S
                 return
             self._host.count("queue_workers_lost")
@@ -346,7 +346,7 @@ class WorkerSessions(Service):
         if again:
             why = tuple([(offset, GONE) for offset, _, _ in again if offset in alone])
             verdicts = tuple([(offset, Verdict.RELEASE) for offset, _, _ in again if offset not in alone])
-            settlement = Settlement(tries=tuple(again), why=why, verdicts=verdicts)
+            settlement = Settlement(tries=tuple(again), why=why, verdicts=verdicts, resets=work.dispatch.settled.resets)
             self._led.write_settlement(work.part, work.name, settlement, noted)
         else:
             noted()
