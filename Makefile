@@ -119,7 +119,7 @@ release-checks: $(READY) ## Run or continue the four hours of checks before a re
 	$(BIN)/python -m tools.release_checks $(ARGS)
 
 release: $(READY) ## Set the version, or build, test and date a release: make release ARGS="start 1.2.0", ARGS=finish
-	$(BIN)/python -m tools.release $(ARGS)
+	PATH="$$PATH:$(CURDIR)/.programs/bin" $(BIN)/python -m tools.release $(ARGS)
 
 clean: ## Remove .venv, caches and results
 	rm -rf $(VENV) .clients .programs build dist htmlcov .coverage .coverage.*
