@@ -148,11 +148,11 @@ async def test_kill_after_the_commit_repeats_nothing(shop, monkeypatch):
 
 @pytest.mark.parametrize("driver", EACH_DATABASE)
 async def test_late_attempt_finds_its_row_gone(shop):
-    resumed, ended = threading.Event(), threading.Event()
+    first, resumed, ended = threading.Lock(), threading.Event(), threading.Event()
 
     @shop.app.around_step
     def stall(job):
-        is_late = job.attempt == 1
+        is_late = first.acquire(blocking=False)  # on a busy machine, earlier attempts time out before the step
         if is_late:
             resumed.wait(PATIENCE_S)
         yield

@@ -24,6 +24,10 @@ class SyncSite(ProcessSite):
     name = "sync"
     has_threads = True
 
+    def __init__(self, program):
+        super().__init__(program)
+        self._handlers = {}  # the message of each running task
+
     def allows(self, step, state):
         if isinstance(step, StopWorker) and (worker := state.workers[step.worker]).kind not in RECEIVER_KINDS:
             return all(view.holder != step.worker for _, view in state.running(worker.group))  # a thread outlives it
@@ -31,6 +35,27 @@ class SyncSite(ProcessSite):
 
     async def connect(self):
         return _Threaded(self, await asyncio.to_thread(corgi.connect_sync, self.processes.cluster.native, **TIMEOUTS))
+
+    async def until_cancelled(self, handler, message):
+        """Behave like a thread that returns early once ``cancelled`` or ``abandoned``.
+
+        The next attempt can overlap with an abandoned thread, which the model does not know. So that one returns first.
+        """
+        await self._end_unwanted()
+        task = asyncio.create_task(handler(message))
+        self._handlers[task] = message
+        task.add_done_callback(self._handlers.pop)
+        while not task.done():
+            await asyncio.wait([task], timeout=CANCELLATION_CHECK_S)
+            await self._end_unwanted()
+        with suppress(asyncio.CancelledError):
+            return task.result()
+
+    async def _end_unwanted(self):
+        if tasks := [task for task, message in self._handlers.items() if _is_unwanted(message)]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
 
 class _Threaded(Overlay):
@@ -77,7 +102,7 @@ class _Threaded(Overlay):
     async def _run_worker(self, run, handler, *topic, stop, threads=False, **options):
         def handle(message):
             self.site.traffic["delivered"] += 1
-            result = handler(message) if threads else self.site.block_on(_until_cancelled(handler, message))
+            result = handler(message) if threads else self.site.block_on(self.site.until_cancelled(handler, message))
             self.site.traffic["settled"] += 1
             return result
 
@@ -90,12 +115,6 @@ class _Threaded(Overlay):
             stopping.cancel()
 
 
-async def _until_cancelled(handler, message):
-    """Behave like a thread that returns early once ``cancelled`` or ``abandoned``. A batch has no such marks."""
-    task = asyncio.create_task(handler(message))
-    while not task.done():
-        await asyncio.wait([task], timeout=CANCELLATION_CHECK_S)
-        if getattr(message, "cancelled", False) or getattr(message, "abandoned", False):
-            task.cancel()
-    with suppress(asyncio.CancelledError):
-        return task.result()
+def _is_unwanted(message):
+    """A batch has no such marks."""
+    return getattr(message, "cancelled", False) or getattr(message, "abandoned", False)
