@@ -22,6 +22,7 @@ from corgi.contrib.jobs.connection import Connection
 from corgi.contrib.jobs.results import ResultStore
 from corgi.lab.sim.clients.sessions import SimSession
 from corgi.mirror.kafka import connection as kafka_connection
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -200,6 +201,28 @@ async def test_large_batch_is_spooled_promptly_without_a_quorum(virtual_cluster)
         virtual_cluster.nodes.pause(node)
     async with asyncio.timeout(2):
         await mq.publish("t", VALUE)
+
+
+@pytest.mark.known_issue("slow-leader-delays-publishes")
+@THREE_NODES
+@pytest.mark.parametrize("settings", [{}, {"availability": "available"}])
+async def test_publishes_avoid_a_leader_that_answers_late(virtual_cluster, settings, monkeypatch):
+    mq = await connected(virtual_cluster, **settings)
+    leader, delay = leader_of(mq), SimSession._delay
+    slow_from = virtual_cluster.now + 1.1
+
+    def delay_of(session):
+        return 2.0 if session.node == leader and virtual_cluster.now > slow_from else delay(session)
+
+    async def wait_of_publish(number):
+        await asyncio.sleep(number / 5)
+        began = virtual_cluster.now
+        await mq.publish("t", b"", key="k")
+        return virtual_cluster.now - began
+
+    monkeypatch.setattr(SimSession, "_delay", delay_of)
+    waits = await asyncio.gather(*map(wait_of_publish, range(75)))
+    expect([wait_s for wait_s in waits if wait_s > 2], [])
 
 
 @ONE_OR_THREE_NODES
