@@ -14,9 +14,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from corgi.base.command import Buffer
-from corgi.base.partitioners import KeyedPartitions
+from corgi.base.cluster.command import Buffer
 from corgi.base.records import decode_batch, encode_batch
+from corgi.base.topics.partitioners import KeyedPartitions
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.links import Address, Done
 from corgi.client.core.options import ClientOptions

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from corgi.broker.topics.chunk_pass import Copy, copy_runs
 from corgi.broker.topics.chunk_plan import Run
 from corgi.broker.trace.provenance import provenances
-from corgi.core.state.chunking import encode_chunked
+from corgi.core.state.partitions.chunking import encode_chunked
 
 
 def chunk_command(log, i, stop, value_of):

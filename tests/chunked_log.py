@@ -5,8 +5,8 @@ from typing import NamedTuple
 from state_values import TOPIC, Driver, batch
 
 from chunk_commands import chunk_command
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.cluster.command import CommandKind
 from corgi.core.state.commands import encode_epoch, encode_feature_level, encode_log_start
 
 

@@ -28,7 +28,7 @@ from typing import Any
 PROGRAMS = ("corgi", "corgi.lab.chaos.node_process", "corgi.lab.chaos.client_process")
 PRELOADED = (
     "corgi.cli.main",
-    "corgi.cli.server",
+    "corgi.cli.programs.server",
     "corgi.cli.connection",
     "corgi.server.processes",
     "corgi.server.relocation",

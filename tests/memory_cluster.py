@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from corgi.base import levels
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, Slot, TopicId
 from corgi.base.levels import Level
@@ -20,8 +20,8 @@ from corgi.broker.options import NodeOptions
 from corgi.broker.service.fence import Unfenced
 from corgi.core.paxos.catalog import PEER_VERSION
 from corgi.core.paxos.node_messages import Heartbeat
+from corgi.core.state.metadata.producer_names import key_of
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.producer_names import key_of
 from corgi.lab.sim.disk import read_each
 from corgi.lab.sim.rounds import messages_in
 from corgi.wire.messages import CreateTopic

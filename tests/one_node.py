@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from corgi.base.command import Buffer, CommandKind, encode_append, encode_command
+from corgi.base.cluster.command import Buffer, CommandKind, encode_append, encode_command
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
 from corgi.base.levels import SERVED, Level, not_active

@@ -21,8 +21,8 @@ from benchmarks.client_encode import connected
 import corgi
 from corgi.base import levels
 from corgi.base.ids import NodeId, Offset
+from corgi.base.jobs.settlements import Cause
 from corgi.base.records import encode_batch
-from corgi.base.settlements import Cause
 from corgi.broker.node.node import Node
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Delivery

@@ -15,7 +15,7 @@ from tools.release import CHANGELOG, ROOT, VERSION_LINES, ReleaseError
 
 import corgi
 from corgi.base import levels
-from corgi.base.topic_settings import TABLE
+from corgi.base.topics.topic_settings import TABLE
 from corgi.core.paxos.catalog import PEER_VERSION
 from distribution_support import succeed
 

@@ -1,6 +1,6 @@
 """Values for tests that drive a state machine with one clock."""
 
-from corgi.base.command import ANY_WRITER, PASSED_MS_MAX, encode_value
+from corgi.base.cluster.command import ANY_WRITER, PASSED_MS_MAX, encode_value
 
 
 def value_at(machine, time_ms, commands):

@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 from chunk_commands import chunk_command
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import Offset
 from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.broker.topics.compaction import Compaction
-from corgi.core.state.chunking import chunkable_count
+from corgi.core.state.atomic.transaction_rules import encode_marker, encode_transaction_open
 from corgi.core.state.commands import encode_feature_level, encode_log_start
-from corgi.core.state.transaction_rules import encode_marker, encode_transaction_open
+from corgi.core.state.partitions.chunking import chunkable_count
 from one_node import OneNode
 
 RETENTION_S = 10.0

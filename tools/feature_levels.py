@@ -4,7 +4,7 @@ import json
 import re
 from pathlib import Path
 
-from corgi.base.topic_settings import TABLE
+from corgi.base.topics.topic_settings import TABLE
 
 LEVELS = "src/corgi/base/levels.py"
 UPGRADE_GUIDE = "docs/guides/operations/upgrading.md"

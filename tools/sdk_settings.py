@@ -4,12 +4,12 @@ import textwrap
 from pathlib import Path
 
 import corgi
-from corgi.base.topic_settings import PUBLIC, Setting
+from corgi.base.topics.topic_settings import PUBLIC, Setting
 
 PATH = Path(corgi.__file__).parent / "client" / "admin" / "generated_settings.py"
 LINE_MAX = 120
 TEMPLATE = '''\
-"""The keyword arguments for topic settings. Generated from ``base/topic_settings`` by: make docs ARGS=--write"""
+"""The keyword arguments for topic settings. Generated from ``base/topics/topic_settings`` by: make docs ARGS=--write"""
 
 from __future__ import annotations
 

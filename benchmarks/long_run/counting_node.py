@@ -26,7 +26,7 @@ from typing import Any
 from corgi.__main__ import main
 from corgi.base.limits import KIB, MIB
 from corgi.broker.options import NodeOptions
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.limits import shrunk
 from corgi.server import assemble
 

@@ -37,7 +37,9 @@ def case(size: int) -> Callable[[Case], Case]:
 
 def is_outer(frame: str) -> bool:
     """Return whether nearly every stack of a process has this frame."""
-    return any(part in frame for part in ("corgi/__main__", "corgi/cli/main", "corgi/cli/server", "corgi/server/run."))
+    return any(
+        part in frame for part in ("corgi/__main__", "corgi/cli/main", "corgi/cli/programs/server", "corgi/server/run.")
+    )
 
 
 def peak_mib(pid: int) -> int:

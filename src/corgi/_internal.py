@@ -1,6 +1,6 @@
 """The client's internals that the gateway and the adapters use. This module is not a public API."""
 
-from corgi.base.job_headers import RETRY_OF
+from corgi.base.jobs.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.error_patterns import error_pattern
 from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name

@@ -2,18 +2,18 @@
 
 import pytest
 
-from corgi.base import directory as limits
 from corgi.base import levels
+from corgi.base.auth import directory as limits
 from corgi.base.auth.access import NAMESPACES, Access, Kind, Operation, Rule
+from corgi.base.auth.directory import EMPTY, Directory, Edit, Owner, TokenRecord
 from corgi.base.auth.policy import Policy, record_of
 from corgi.base.auth.roles import expand, own_names
 from corgi.base.auth.security import Security, User
-from corgi.base.directory import EMPTY, Directory, Edit, Owner, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.base.part_names import dead_topic, name_prefix, retry_topic, source_of_letters
+from corgi.base.topics.part_names import dead_topic, name_prefix, retry_topic, source_of_letters
 from corgi.broker.users.copy import difference, updated
-from corgi.core.state.directory import Change, changed
+from corgi.core.state.metadata.directory import Change, changed
 
 NAMES = ("shop", "shop.web", "shop.europe", "shop.eu", "shop.eu.web", "shop.eu.de", "shop.eu.de.x", "shopping")
 

@@ -6,7 +6,7 @@ import io
 import json
 
 import corgi
-from corgi.base.objects import slot_in
+from corgi.base.batches.objects import slot_in
 from corgi.cli.main import main
 from corgi.server.backup.stores import open_store
 from process_cluster import ProcessCluster

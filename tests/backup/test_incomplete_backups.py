@@ -12,8 +12,8 @@ import pytest
 from backup_support import RestoredCluster, command, succeeds
 
 import corgi
+from corgi.base.batches.objects import FIRST_OBJECT, slot_in
 from corgi.base.errors import CorgiError
-from corgi.base.objects import FIRST_OBJECT, slot_in
 from corgi.cli.main import main
 from corgi.core.state.machine import Machine
 from corgi.server.backup import layout, upload

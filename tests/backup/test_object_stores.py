@@ -8,7 +8,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 from store_support import VALUES, call, cluster_with, contents, delete_topic, fill, objects, printed, remote_bytes
 
-from corgi.base.objects import slot_in
+from corgi.base.batches.objects import slot_in
 from corgi.cli.main import main
 from corgi.server.backup.stores import FolderStore
 from waiting import PATIENCE_S, eventually_sync

@@ -7,10 +7,10 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.broker.consumers import records as r
-from corgi.core.state.consumer_groups import StoredGroup
-from corgi.core.state.cursors import Cursor, CursorKey
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.consumers.consumer_groups import StoredGroup
+from corgi.core.state.consumers.cursors import Cursor, CursorKey
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.server.backup.old_clients import LOST_EPOCHS_MAX, fence_old_clients
 from corgi.server.backup.restore import prepare_state
 from state.state_values import TOPIC, Driver

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import FIRST_USER_TOPIC, TRANSACTIONS
 from corgi.broker.transactions.record_format import Phase, TransactionState, encode, key_of
+from corgi.core.state.atomic.transaction_records import encode_record
+from corgi.core.state.atomic.transaction_rules import encode_transaction_open
 from corgi.core.state.commands import encode_partition_open
-from corgi.core.state.transaction_records import encode_record
-from corgi.core.state.transaction_rules import encode_transaction_open
 from corgi.server.backup.realign import end_orphaned_transactions, skip_lost_metadata
 from state.state_values import TOPIC, Driver, batch
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from corgi.base.command import encode_value
-from corgi.base.directory import TokenRecord
+from corgi.base.auth.directory import TokenRecord
+from corgi.base.cluster.command import encode_value
+from corgi.base.cluster.incarnation import FoundingState, Incarnation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import make_ballot
-from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.core.log.record import LogIdentity
-from corgi.core.state.nodes import NodeRecord
+from corgi.core.state.metadata.nodes import NodeRecord
 from corgi.server.backup.restore import _LogWriter, restoring
 from corgi.server.backup.salvage import Salvage
 from corgi.server.backup.survivor import Survivor

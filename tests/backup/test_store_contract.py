@@ -10,8 +10,8 @@ import pytest
 from backup_support import s3_server
 from fake_bucket import fake_bucket, use_dummy_credentials
 
+from corgi.base.batches.objects import Span
 from corgi.base.errors import CorgiError
-from corgi.base.objects import Span
 from corgi.server.backup.stores import FolderStore, open_store
 
 pytestmark = pytest.mark.long

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from corgi.base import compiled_codec
+from corgi.base.batches import compiled_codec
 
 
 class SwappedParameters(compiled_codec.encoder):

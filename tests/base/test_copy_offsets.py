@@ -1,6 +1,6 @@
 """The limits of the record that lists the copies of a job."""
 
-from corgi.base.job_results import COPIES_MAX, RECENT_COPIES, decode_offsets, encode_offsets
+from corgi.base.jobs.job_results import COPIES_MAX, RECENT_COPIES, decode_offsets, encode_offsets
 
 
 def test_only_the_newest_stored_copies_are_recorded():

@@ -4,7 +4,7 @@ from datetime import datetime
 
 import pytest
 
-from corgi.base.cron import next_time_ms
+from corgi.base.jobs.cron import next_time_ms
 
 
 def times(cron, start, count):

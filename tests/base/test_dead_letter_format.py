@@ -9,19 +9,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base import dead_letters as d
-from corgi.base import part_names, records
-from corgi.base.batch import parse_header
-from corgi.base.compression import CODECS
+from corgi.base import records
+from corgi.base.batches.batch import parse_header
+from corgi.base.batches.compression import CODECS
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import route_letter
+from corgi.base.jobs import dead_letters as d
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
-from corgi.base.partitioners import partition_of
 from corgi.base.records import RecordFields, decode_batch, encode_batch
-from corgi.base.topic_names import check_topic_name
-from corgi.base.topic_settings import ParsedSettings
-from corgi.core.state.settings import check_letter_limit, check_level, check_settings
+from corgi.base.topics import part_names
+from corgi.base.topics.letter_topics import route_letter
+from corgi.base.topics.partitioners import partition_of
+from corgi.base.topics.topic_names import check_topic_name
+from corgi.base.topics.topic_settings import ParsedSettings
+from corgi.core.state.metadata.settings import check_letter_limit, check_level, check_settings
 
 ORIGIN = d.Origin("t" * 249, 9_999, 2**62)
 LONGEST_ERROR = "\N{DOG}" * 5_000

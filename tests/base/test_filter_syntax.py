@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.base.filters import FILTER_BYTES_MAX, FILTER_LABEL, filter_of, filters_in, parse_filter
+from corgi.base.topics.filters import FILTER_BYTES_MAX, FILTER_LABEL, filter_of, filters_in, parse_filter
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.legacy_settlements import decode_request
+from corgi.base.jobs.legacy_settlements import decode_request
+from corgi.base.jobs.settlements import Cause, Mode, Verdict
 from corgi.base.records import decode_batch
-from corgi.base.settlements import Cause, Mode, Verdict
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement, read_settlement
 from corgi.wire.queue_messages import SettleMessages
 
 LEVEL_5 = levels.Level(5)

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.chunks import ChunkBuilder, Directory, Provenance, directory_of
-from corgi.base.object_blocks import HEAD_BYTES, decode_table, encode_table, join_block
-from corgi.base.objects import CHUNK_AT, encode_object, is_intact, object_slot
+from corgi.base.batches.chunks import ChunkBuilder, Directory, Provenance, directory_of
+from corgi.base.batches.object_blocks import HEAD_BYTES, decode_table, encode_table, join_block
+from corgi.base.batches.objects import CHUNK_AT, encode_object, is_intact, object_slot
 
 SLOT = object_slot(3, 7)
 BATCHES = st.lists(

@@ -8,12 +8,13 @@ from typing import get_args, get_type_hints
 import pytest
 
 import corgi
-from corgi.base import job_results, part_names
 from corgi.base.auth.access import Access, Consumer, Kind, Operation
 from corgi.base.auth.roles import expand
 from corgi.base.ids import TopicId
-from corgi.base.part_names import dead_topic, retry_topic
-from corgi.base.queue_parts import (
+from corgi.base.jobs import job_results
+from corgi.base.topics import part_names
+from corgi.base.topics.part_names import dead_topic, retry_topic
+from corgi.base.topics.queue_parts import (
     TREATMENTS,
     ExistingParts,
     PartRole,
@@ -66,7 +67,7 @@ def test_only_part_names_knows_a_suffix() -> None:
     mention = re.compile(r"""[}*+)\\s"'](?:\.(?:results|batches|replay|dead|retry)|-ended)(?![\w (])""")
     texts = {path.relative_to(SOURCE).as_posix(): path.read_text() for path in SOURCE.rglob("*.py")}
     knowing = {name for name, text in texts.items() if mention.search(text) and suffixes_in(text)}
-    assert knowing == {"base/part_names.py"}
+    assert knowing == {"base/topics/part_names.py"}
 
 
 @pytest.mark.parametrize("role", PartRole)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.base.quoting import QUOTED_CHARACTERS_MAX, shorten_arguments
+from corgi.base.support.quoting import QUOTED_CHARACTERS_MAX, shorten_arguments
 
 LONG = 5_000
 

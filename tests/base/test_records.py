@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.batch import CRC_FROM, HEADER_BYTES, check_batch, parse_header, patched_prefix
-from corgi.base.compression import CODECS, codec_number, compress, decompress
+from corgi.base.batches.batch import CRC_FROM, HEADER_BYTES, check_batch, parse_header, patched_prefix
+from corgi.base.batches.compression import CODECS, codec_number, compress, decompress
 from corgi.base.errors import CorgiError
 from corgi.base.records import (
     RECORD_OVERHEAD_MAX,

@@ -11,9 +11,9 @@ import pytest
 
 import corgi as package
 from corgi.base.errors import BY_CODE, CorgiError
-from corgi.cli import errors as errors_command
 from corgi.cli import suggestions
 from corgi.cli.exit_codes import Exit, exit_of
+from corgi.cli.help import errors as errors_command
 from corgi.cli.main import COMMANDS, main
 from waiting import PATIENCE_S
 

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
-from corgi.cli.input_lines import read_chunks
+from corgi.cli.messages.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
+from corgi.cli.messages.input_lines import read_chunks
 
 
 def keys(

@@ -17,8 +17,8 @@ import pytest
 
 from corgi import connect_sync
 from corgi.base.errors import CorgiError
-from corgi.cli import demo_traffic, dev_console
-from corgi.cli.dev import _start
+from corgi.cli.programs import demo_traffic, dev_console
+from corgi.cli.programs.dev import _start
 from corgi.server import local
 from corgi.server.local import LocalOptions
 from process_exit import wait_until_gone

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.cli import dlq
 from corgi.cli.exit_codes import Exit
+from corgi.cli.jobs import dlq
 from corgi.cli.main import main
 from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S

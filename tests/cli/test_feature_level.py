@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corgi.base.ids import NodeId
-from corgi.cli.feature_level import describe_level
+from corgi.cli.operations.feature_level import describe_level
 from corgi.client.admin.health import survey_level
 from corgi.client.messages import NodeDescription
 from corgi.wire.messages import StatusReply

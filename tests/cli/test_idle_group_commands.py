@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.cli import idle_groups
+from corgi.cli.consumers import idle_groups
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.admin.groups import Groups

@@ -12,13 +12,13 @@ from typing import NamedTuple
 import cramjam
 import pytest
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX
-from corgi.cli.input_csv import CsvFormat
-from corgi.cli.input_files import CHUNK_BYTES, _peek, check_encoding
-from corgi.cli.input_lines import Record, key_reader, read_chunks
-from corgi.cli.message_format import PLACEHOLDERS, as_json, compile_format, harmless, iso
+from corgi.cli.messages.input_csv import CsvFormat
+from corgi.cli.messages.input_files import CHUNK_BYTES, _peek, check_encoding
+from corgi.cli.messages.input_lines import Record, key_reader, read_chunks
+from corgi.cli.messages.message_format import PLACEHOLDERS, as_json, compile_format, harmless, iso
 
 
 class Message(NamedTuple):

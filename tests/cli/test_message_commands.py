@@ -16,7 +16,7 @@ from command_support import (
 )
 
 from corgi.cli.exit_codes import Exit
-from corgi.cli.sub import start_of
+from corgi.cli.messages.sub import start_of
 from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from corgi.base.batch import BatchHeader, check_batch, patched_prefix
+from corgi.base.batches.batch import BatchHeader, check_batch, patched_prefix
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.records import Record, decode_batch

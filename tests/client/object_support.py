@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import corgi
-from corgi.base.objects import is_object
+from corgi.base.batches.objects import is_object
 from corgi.client.admin.health import check_health
 from corgi.client.admin.object_store import change_store, describe_store, verify_store
 from corgi.wire.store_messages import ChangeStore, StoreAction

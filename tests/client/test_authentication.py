@@ -15,17 +15,17 @@ from confluent_kafka import Producer, TopicCollection
 from confluent_kafka import admin as kafka
 
 import corgi
+from corgi.base.auth.directory import Edit, RuleRecord, TokenRecord
 from corgi.base.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
-from corgi.base.dead_letters import UNVERIFIED, Origin, letter
-from corgi.base.directory import Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, TRANSACTIONS, Offset
-from corgi.base.job_results import SOURCE_LABEL
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.dead_letters import UNVERIFIED, Origin, letter
+from corgi.base.jobs.job_results import SOURCE_LABEL
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.broker.users import events
 from corgi.broker.users.changes import TOKEN_EDITS_MAX, Changes
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.cli.user import _recover
+from corgi.cli.access.user import _recover
 from corgi.client.admin.users import _change
 from corgi.client.core.links import Address
 from corgi.client.corgi import connect_with_memory

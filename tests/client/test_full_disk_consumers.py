@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 import corgi
-from corgi.base.job_headers import RETRY_OF
+from corgi.base.jobs.job_headers import RETRY_OF
 from corgi.base.limits import KIB
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.client.publish.transactions import Identity, TwoPhases

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import corgi
+from corgi.base.cluster.memory import MemoryReading
 from corgi.base.limits import MIB
-from corgi.base.memory import MemoryReading
 from corgi.broker.node.memory_use import estimate, no_sizes
 from corgi.client.admin.health import check_health
 from waiting import eventually

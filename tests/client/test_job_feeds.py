@@ -6,8 +6,8 @@ import random
 import pytest
 
 import corgi
-from corgi.base import job_state
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Progress, Reclaimed
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Progress, Reclaimed
 from corgi.base.records import read_batch
 from corgi.broker.messages import job_reads
 from corgi.client.transport.requests import info_of

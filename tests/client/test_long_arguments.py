@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from corgi.base.quoting import QUOTED_CHARACTERS_MAX
+from corgi.base.support.quoting import QUOTED_CHARACTERS_MAX
 
 pytestmark = pytest.mark.long
 

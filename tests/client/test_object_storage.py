@@ -24,7 +24,7 @@ from object_support import (  # noqa: F401 - two are fixtures
 )
 
 import corgi
-from corgi.base.objects import slot_in
+from corgi.base.batches.objects import slot_in
 from corgi.broker.paxos_groups import object_cache
 from corgi.client.admin.health import check_health
 from corgi.client.transport.requests import ask_for

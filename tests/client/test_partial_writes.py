@@ -6,7 +6,7 @@ import pytest
 from write_calls import RESULTS, G, jobs
 
 import corgi
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import OVERLOADED, CorgiError
 from corgi.broker.paxos_groups import proposals
 from corgi.broker.queues import timer_purge

@@ -15,8 +15,8 @@ from tests.server.founding_support import FixedCommandCluster
 
 import corgi
 from corgi.base.auth.credentials import MECHANISMS
+from corgi.cli.copies.mirror import SourceOptions
 from corgi.cli.main import main
-from corgi.cli.mirror import SourceOptions
 from corgi.client.corgi import connect_with_memory
 from corgi.contrib.celery.settings import Cluster
 from corgi.contrib.jobs import Connection

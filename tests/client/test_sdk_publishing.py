@@ -15,7 +15,7 @@ from sdk_support import (
 
 import corgi
 from corgi import CorgiError, Message
-from corgi.base.partitioners import partition_of
+from corgi.base.topics.partitioners import partition_of
 
 
 async def test_receipt_points_to_the_stored_message(mq: corgi.Corgi, name: str) -> None:

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from object_support import connected_client, offloaded, shared_bucket  # noqa: F401 - two are fixtures
 
-from corgi.base.object_blocks import BLOCKS_PER_OBJECT
+from corgi.base.batches.object_blocks import BLOCKS_PER_OBJECT
 from corgi.client.transport.requests import ask
 from corgi.wire.messages import Fetch
 

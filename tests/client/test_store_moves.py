@@ -26,7 +26,7 @@ from object_support import (  # noqa: F401 - two are fixtures
 )
 
 import corgi
-from corgi.base.objects import slot_in
+from corgi.base.batches.objects import slot_in
 from corgi.broker.objects.evidence import Record
 from corgi.client.admin.object_store import describe_store, misplaced
 from corgi.lab.sim.object_store import LOCATION, Contents

@@ -27,7 +27,7 @@ from object_support import (  # noqa: F401 - two are fixtures
 )
 
 import corgi
-from corgi.base.objects import FIRST_OWNED_SERIAL, object_slot
+from corgi.base.batches.objects import FIRST_OWNED_SERIAL, object_slot
 from corgi.broker.objects.cleanup import ORPHAN_HOLDS
 from corgi.broker.objects.custody import CHECK_S
 from corgi.broker.objects.evidence import Record

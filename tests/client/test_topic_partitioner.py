@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import corgi
-from corgi.base.partitioners import partition_of
+from corgi.base.topics.partitioners import partition_of
 
 PARTITIONS = 7
 KEY = b"ada"

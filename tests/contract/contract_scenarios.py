@@ -12,7 +12,7 @@ from apps.contract_terms import ATTEMPTS, PREFETCH_MAX, SESSION_S, SLOTS
 from contract_fleet import Fleet, Team, pause
 
 import corgi
-from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 from corgi.wire.queue_messages import ALONE_FROM_CRASHES
 
 RUNNING = ("first-held", "second-held")

@@ -13,7 +13,7 @@ from contract_controls import EFFECTS, FRAMEWORKS, LISTED_AS, REASONS, Control, 
 from contract_fleet import Fleet, Team, pause
 
 import corgi
-from corgi.base.part_names import default_ended_topic
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.contrib.jobs import GROUP
 
 BLOCKERS = ("first-held", "second-held")

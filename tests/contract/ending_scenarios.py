@@ -10,7 +10,7 @@ from contract_fleet import Fleet, Team
 
 import corgi
 from corgi._internal import group_warnings_to
-from corgi.base.part_names import default_ended_topic
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.contrib.jobs import GROUP
 from corgi.contrib.jobs.endings import PREFETCH
 

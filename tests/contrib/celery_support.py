@@ -18,7 +18,7 @@ from unittest import mock
 
 from celery import Celery
 
-from corgi.base.incarnation import FoundingState, Incarnation
+from corgi.base.cluster.incarnation import FoundingState, Incarnation
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.core.paxos.founding import Founding
 from waiting import PATIENCE_S

@@ -114,7 +114,7 @@ async def test_task_for_another_service_is_stored_once_after_hours(connection, v
 async def test_task_for_another_service_is_stored_once_without_an_id(
     connection, virtual_cluster, monkeypatch, may_only_publish
 ):
-    monkeypatch.setattr("corgi.core.state.dedup.IDS_MAX", 0)
+    monkeypatch.setattr("corgi.core.state.delays.dedup.IDS_MAX", 0)
     (node,) = virtual_cluster.nodes.members
     with first_reply_lost(lambda: virtual_cluster.cut_off(node), replies=PublishLaterReply) as lost:
         sending = asyncio.create_task(send(connection, in_task=True))
@@ -127,7 +127,7 @@ async def test_task_for_another_service_is_stored_once_without_an_id(
 
 async def test_full_table_of_deduplication_ids_refuses_no_task(connection, monkeypatch, may_only_publish):
     monkeypatch.setattr(delays, "feature_level", lambda _: 10)
-    monkeypatch.setattr("corgi.core.state.dedup.IDS_MAX", 0)
+    monkeypatch.setattr("corgi.core.state.delays.dedup.IDS_MAX", 0)
     await send(connection, in_task=True)
     assert await stored(connection) == [b"task"]
 

@@ -18,7 +18,7 @@ from dramatiq.results import ResultFailure, Results
 from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
 
 import corgi
-from corgi.base.part_names import default_ended_topic
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.contrib import dramatiq as corgi_dramatiq
 from corgi.contrib import jobs
 from corgi.contrib import taskiq as corgi_taskiq

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 import corgi
-from corgi.base import end_notices
+from corgi.base.jobs import end_notices
 from corgi.base.limits import REMEMBERED_MS
-from corgi.base.part_names import default_ended_topic as ended_topic
+from corgi.base.topics.part_names import default_ended_topic as ended_topic
 from corgi.broker.service import end_notices as notice_writer
 from corgi.client.admin import jobs as job_api
 from corgi.client.admin.job_search import EVER

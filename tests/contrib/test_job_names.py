@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import holds_letters
+from corgi.base.topics.part_names import holds_letters
 from corgi.contrib import jobs
 
 NAMES = st.lists(

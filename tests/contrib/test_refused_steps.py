@@ -11,7 +11,7 @@ import pytest
 from celery.app.trace import build_tracer
 
 import corgi
-from corgi.base.job_headers import FOLLOWS, RETRY_OF
+from corgi.base.jobs.job_headers import FOLLOWS, RETRY_OF
 from corgi.contrib import jobs
 from corgi.contrib.celery import publications
 from corgi.contrib.celery.broker import JOB_FIELD

@@ -7,7 +7,7 @@ import pytest
 
 import corgi
 from corgi._internal import was_sent
-from corgi.base.origin_headers import SEND_ID
+from corgi.base.jobs.origin_headers import SEND_ID
 from corgi.contrib import jobs
 from corgi.contrib.jobs import workers
 from corgi.testing.embedded import Broker

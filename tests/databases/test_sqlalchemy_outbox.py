@@ -19,7 +19,7 @@ from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.rows import Row
 from corgi.contrib.sqlalchemy import AsyncOutbox, Outbox, outbox_table
 from corgi.contrib.sqlalchemy.outbox_sql import Statements
-from corgi.core.state import transaction_records
+from corgi.core.state.atomic import transaction_records
 from databases.outbox_kinds import Order
 from databases.sql_servers import case
 from waiting import PATIENCE_S, eventually_sync

@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 import corgi
-from corgi.base.partitioners import partition_of
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.publish.prepared import PreparedMessages
 from corgi.client.results.ids import named
 from corgi.client.results.outbox_jobs import OutboxValue

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from corgi.base.ids import GroupId, Offset
 from corgi.core.delivery.committed import gather_for_reader, readable_end
 from corgi.core.delivery.values import Values
-from corgi.core.state.partition_transactions import PartitionTransactions
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
 
 BATCH_OFFSETS = 2  # of each batch in a ``FakeLog``
 PRODUCER = 7

@@ -37,7 +37,7 @@ import pytest
 import corgi
 from corgi.base.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.core.state.topics import family_anchor
+from corgi.core.state.metadata.topics import family_anchor
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 

@@ -10,9 +10,9 @@ from tools.manual.pages import SECTION
 from tools.manual.site import stage
 
 import corgi
-from corgi.base.compression import CODECS
+from corgi.base.batches.compression import CODECS
+from corgi.base.cluster.impairments import Cause
 from corgi.base.errors import BY_CODE
-from corgi.base.impairments import Cause
 from corgi.base.levels import PEER_VERSIONS, SERVED
 from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.credentials import SCRAM_SHA_256
+from corgi.base.auth.directory import UserRecord
 from corgi.base.auth.scram_client import ScramClient
 from corgi.base.auth.security import Security
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.wire import messages as m

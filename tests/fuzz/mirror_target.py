@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.kafka.codec import Body, write_body
-from corgi.core.state.mirrored import place_batches
+from corgi.core.state.mirroring.mirrored import place_batches
 from corgi.mirror.batches import UncopyableError, prepare
 from corgi.mirror.kafka import messages as m
 

@@ -20,8 +20,8 @@ import crc32c
 import login_target
 
 from corgi.base import levels
-from corgi.base.batch import CRC_FROM, check_batch
-from corgi.base.command import (
+from corgi.base.batches.batch import CRC_FROM, check_batch
+from corgi.base.cluster.command import (
     VALUE_HEADER_BYTES,
     CommandKind,
     check_value,
@@ -33,16 +33,16 @@ from corgi.base.command import (
     iter_commands,
     split_commands,
 )
+from corgi.base.cluster.gossip import Kind, Packet, Rumour, Status
 from corgi.base.errors import BY_CODE, CorgiError
-from corgi.base.flows import Entry, EntryKind, Parent
-from corgi.base.gossip import Kind, Packet, Rumour, Status
 from corgi.base.ids import META, Ballot, GroupId, NodeId, Offset, Slot, TopicId, make_origin
+from corgi.base.jobs.flows import Entry, EntryKind, Parent
 from corgi.base.limits import KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
+from corgi.cli.messages.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
 from corgi.client.consume.leases.receipts import Receipt, parse_receipt
 from corgi.core.log import spool
 from corgi.core.log.recovery import Scan
@@ -64,9 +64,9 @@ from corgi.core.paxos import catalog, node_messages
 from corgi.core.paxos import messages as p
 from corgi.core.state.commands import encode_partition_open
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
-from corgi.core.state.topics import TopicRecord, encode_topic_record
+from corgi.core.state.metadata.topics import TopicRecord, encode_topic_record
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from corgi.gateway.bodies import decode_json, inflate, plain_json
 from corgi.gateway.cursors import parse_cursor
 from corgi.lab.sim.world import SimClock, World

@@ -13,10 +13,10 @@ from console_support import HOSTILE, consume, hidden_fields, link, page_with, su
 from gateway_support import Site, embedded_site, gateway_for
 
 import corgi
+from corgi.base.cluster.memory import MemoryReading
 from corgi.base.ids import NodeId
 from corgi.base.limits import MIB
-from corgi.base.memory import MemoryReading
-from corgi.base.mirrors import Finding, MirrorEntry, MirrorOverview, MirrorReport
+from corgi.base.mirroring.mirrors import Finding, MirrorEntry, MirrorOverview, MirrorReport
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.broker.topics.offloading import Offloading

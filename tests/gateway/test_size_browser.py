@@ -8,7 +8,7 @@ from gateway_support import gateway_for
 from playwright.async_api import Page, expect
 
 import corgi
-from corgi.base.formatting import format_bytes
+from corgi.base.support.formatting import format_bytes
 from corgi.client.admin import topics as sdk_topics
 from corgi.testing.embedded import Broker
 

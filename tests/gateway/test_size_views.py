@@ -6,7 +6,7 @@ import pytest
 from console_support import page_with
 from gateway_support import embedded_site
 
-from corgi.base.formatting import format_bytes
+from corgi.base.support.formatting import format_bytes
 
 pytestmark = pytest.mark.long
 

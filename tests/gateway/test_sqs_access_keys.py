@@ -21,8 +21,8 @@ from sqs_support import ADMIN, Queue, Site, bodies, code_of, redrive_to, threade
 
 from corgi import CorgiError
 from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
-from corgi.base.directory import Edit
 from corgi.cli.main import main
 from corgi.client.admin.users import _change
 from corgi.gateway.sqs import keys

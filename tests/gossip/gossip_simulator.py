@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 
-from corgi.base.gossip import Packet, Status
+from corgi.base.cluster.gossip import Packet, Status
 from corgi.base.ids import NodeId
 from corgi.base.limits import HEARTBEAT_S
 from corgi.core.gossip.membership import Membership

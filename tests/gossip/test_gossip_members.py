@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base.gossip import Kind, Packet, Rumour, Status
+from corgi.base.cluster.gossip import Kind, Packet, Rumour, Status
 from corgi.base.ids import NodeId
 from gossip.gossip_simulator import GossipSimulator
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base.gossip import RUMOURS_MAX, Rumour, Status
+from corgi.base.cluster.gossip import RUMOURS_MAX, Rumour, Status
 from corgi.base.ids import NodeId
 from corgi.base.limits import GOSSIP_BYTES_S
 from corgi.core.gossip.probes import ANSWER_S, DOUBT_MAX, FAIL_S, Probes, Step

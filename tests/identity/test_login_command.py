@@ -17,7 +17,7 @@ from device_provider import CLIENT, USER_CODE, DeviceProvider
 
 import corgi
 from corgi.base.errors import CorgiError
-from corgi.cli import device_flow
+from corgi.cli.access import device_flow
 from corgi.cli.connection import endpoint_of
 from corgi.cli.main import main
 from corgi.client.transport import login_files as files_module

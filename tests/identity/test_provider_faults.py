@@ -20,11 +20,11 @@ from sign_in_provider import PUBLIC_CLIENT, SignInProvider
 
 import corgi
 from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.providers import Provider
-from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
-from corgi.cli import device_flow
+from corgi.cli.access import device_flow
 from corgi.client.admin.users import _change
 from corgi.client.transport import http_deadline
 from corgi.gateway.options import SignInOptions

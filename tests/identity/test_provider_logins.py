@@ -16,10 +16,10 @@ from oauth_clients import librdkafka_producer
 
 import corgi
 from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
-from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import GROUP_LABEL, dead_topic
+from corgi.base.topics.part_names import GROUP_LABEL, dead_topic
 from corgi.client.admin.users import _change
 from corgi.client.transport import token_cache
 from corgi.server.ports import reserve_free

@@ -15,8 +15,8 @@ import pytest
 
 import corgi
 from corgi.base.errors import CorgiError
+from corgi.cli.copies.mirror import SourceOptions
 from corgi.cli.main import main
-from corgi.cli.mirror import SourceOptions
 from corgi.client.transport import token_cache
 from corgi.mirror.kafka import connection
 from corgi.mirror.opening import open_source

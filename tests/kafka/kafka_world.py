@@ -13,7 +13,7 @@ from tests.kafka.kafka_python_codec import REQUEST, RESPONSE, there_and_back
 
 from corgi.base.auth.credentials import Derivation
 from corgi.base.auth.security import OPEN
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.kafka.context import KafkaContext, KafkaOptions

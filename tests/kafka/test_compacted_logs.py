@@ -11,7 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from kafka_world import KafkaClient, KafkaNode, decoded, encoded, fields_of, nested, request
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, LENGTH_OVERHEAD, parse_header
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, LENGTH_OVERHEAD, parse_header
 from corgi.base.records import decode_batch
 from corgi.wire import messages as m
 from transacted_partition import Partition

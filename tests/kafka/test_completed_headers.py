@@ -6,7 +6,7 @@ from kafka_world import fields_of, request
 from transactional_producer import node_at
 
 from corgi.base import levels
-from corgi.base.batch import HEADER, PREFIX_BYTES, check_batch, parse_header
+from corgi.base.batches.batch import HEADER, PREFIX_BYTES, check_batch, parse_header
 from corgi.base.records import encode_batch, sign
 from corgi.broker.kafka.errors import Code
 from one_node import START_MS

@@ -7,7 +7,7 @@ from access_world import produced
 from kafka_world import KafkaClient, KafkaNode
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.records import encode_batch
 from corgi.broker.kafka import continuations
 from corgi.broker.kafka.errors import Code

@@ -11,7 +11,7 @@ import pytest
 from kafka_world import KafkaClient, KafkaNode, decoded, encoded, fields_of, nested, request, versions
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_CONTROL, HEADER, parse_header
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, HEADER, parse_header
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch, sign

@@ -1,6 +1,6 @@
 """What a fetch serves in place of batches without records."""
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.kafka.empty_batches import without_empty
 from corgi.mirror.batches import empty_batch

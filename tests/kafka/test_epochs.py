@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from kafka_world import KafkaClient, KafkaNode, request
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Ballot
 from corgi.broker.kafka.table import APIS
 from corgi.core.state.commands import encode_epoch

@@ -16,7 +16,7 @@ from transactional_producer import Producer
 
 from corgi.base.auth.access import Access, Kind, Operation, Rule
 from corgi.base.auth.security import Security
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Ballot
 from corgi.core.state.commands import encode_epoch, encode_log_start
 from corgi.wire.messages import DeleteTopic

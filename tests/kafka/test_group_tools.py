@@ -10,8 +10,8 @@ from access_world import put
 from kafka_world import KafkaClient, KafkaNode
 
 from corgi.base import levels
-from corgi.base.filters import FILTER_LABEL
 from corgi.base.ids import Offset, TopicId
+from corgi.base.topics.filters import FILTER_LABEL
 from corgi.broker.consumers.protocol import encode_assignment, encode_subscription
 from corgi.broker.kafka.apis import (
     consumer_group_describe,

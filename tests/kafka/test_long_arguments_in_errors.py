@@ -4,7 +4,7 @@ import pytest
 from access_world import put
 from kafka_world import KafkaNode
 
-from corgi.base.quoting import QUOTED_CHARACTERS_MAX
+from corgi.base.support.quoting import QUOTED_CHARACTERS_MAX
 from corgi.broker.kafka.apis import incremental_alter_configs as alter
 
 TOPIC, BROKER, GROUP = 2, 4, 32

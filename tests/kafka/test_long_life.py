@@ -13,7 +13,7 @@ from corgi.base.limits import KIB
 from corgi.broker.kafka.context import KafkaContext, KafkaOptions
 from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.table import APIS
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshots.snapshot import Capture
 from model.census import Census
 
 pytestmark = [
@@ -37,24 +37,24 @@ def small_history(*_):
 
 # A hundred rounds stand for a great many, so the limits and the tables that keep their newest entries are small too.
 SHRUNK = {
-    "core.state.producer_names.NAMES_MAX": 50,
-    "core.state.topics.DELETED_NAMES_MAX": 10,
-    "core.state.catalog.JOURNAL_MAX": 20,
-    "core.state.transaction_records.IDS_KEPT": 10,
-    "core.state.transaction_records.IDS_MAX": 20,
+    "core.state.metadata.producer_names.NAMES_MAX": 50,
+    "core.state.metadata.topics.DELETED_NAMES_MAX": 10,
+    "core.state.metadata.catalog.JOURNAL_MAX": 20,
+    "core.state.atomic.transaction_records.IDS_KEPT": 10,
+    "core.state.atomic.transaction_records.IDS_MAX": 20,
     "core.log.slots.BLOCK_BITS": 4,
     "core.log.slots.BLOCK_SLOTS": 16,
     "core.log.slots._MASK": 15,
     "core.log.slots._SPARSE": 4,
-    "core.state.index.BLOCK_BATCHES": 16,
-    "core.state.blocks.BLOCK_BATCHES": 16,
+    "core.state.partitions.index.BLOCK_BATCHES": 16,
+    "core.state.partitions.blocks.BLOCK_BATCHES": 16,
     "broker.topics.retention.system_bytes": small_history,
     "lab.sim.checks.log_starts.system_bytes": small_history,
     "broker.service.expiring_cache.ENTRIES_MAX": 10,
 }
 TIMELINE = {"Timeline._slots", "Timeline._times", "LOG_TIME"}  # at most 1,024 marks, which cannot be shrunk
 SLOT_TABLES = ("SlotTable._blocks", "SlotTable._pages")
-SHRUNK_WITH_EXPIRY = {"broker.consumers.coordinator.GROUPS_MAX": 30, "core.state.cursors.CURSORS_MAX": 30}
+SHRUNK_WITH_EXPIRY = {"broker.consumers.coordinator.GROUPS_MAX": 30, "core.state.consumers.cursors.CURSORS_MAX": 30}
 
 
 class Life:

@@ -9,8 +9,8 @@ import pytest
 from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request
 
 from corgi.base import levels
-from corgi.base.partitioners import PARTITIONERS, partition_of
 from corgi.base.records import RecordFields, encode_batch
+from corgi.base.topics.partitioners import PARTITIONERS, partition_of
 from corgi.broker.service.misplaced_keys import CLIENT_ID_CHARACTERS_MAX, PRODUCERS_MAX, RECENT_S
 from corgi.client.admin.health import survey
 from corgi.wire.messages import DeleteTopic, Subscribe

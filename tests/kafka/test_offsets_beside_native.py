@@ -10,7 +10,7 @@ from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers.lags import lags
 from corgi.broker.kafka.apis import txn_offset_commit
-from corgi.core.state import transaction_rules
+from corgi.core.state.atomic import transaction_rules
 from corgi.wire.group_messages import Cursors, DeleteGroup, DescribeGroup, GroupHeartbeat, ResetGroup
 
 OK = "NONE"

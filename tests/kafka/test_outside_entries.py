@@ -9,15 +9,15 @@ from kafka_world import KafkaNode
 from corgi.base.auth import roles
 from corgi.base.auth.access import Access, Kind, Operation, Rule
 from corgi.base.auth.credentials import new_credentials
+from corgi.base.auth.directory import Directory, Owner, UserRecord
 from corgi.base.auth.policy import Policy, record_of
 from corgi.base.auth.providers import OutsideIdentity, Provider, lockout_of
 from corgi.base.auth.security import Security
-from corgi.base.directory import Directory, Owner, UserRecord
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import dead_topic
+from corgi.base.topics.part_names import dead_topic
 from corgi.broker.access.authority import Principal
+from corgi.core.state.delays.schedules import Schedule
 from corgi.core.state.fingerprint import _plain
-from corgi.core.state.schedules import Schedule
 
 PROVIDER = Provider(name="corp", issuer="https://login.example.com", audiences=("corgi",))
 SECURITY = Security(native="required", providers=[PROVIDER])

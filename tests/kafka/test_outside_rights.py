@@ -7,13 +7,13 @@ from kafka_world import KafkaNode
 
 from corgi.base.auth import roles
 from corgi.base.auth.access import Kind, Operation, Rule
+from corgi.base.auth.directory import Directory, UserRecord
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.providers import OutsideIdentity, Provider
 from corgi.base.auth.security import Security
 from corgi.base.auth.tokens import generated_name_prefix
-from corgi.base.directory import Directory, UserRecord
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import retry_topic
+from corgi.base.topics.part_names import retry_topic
 from corgi.broker.access.authority import Principal
 from corgi.broker.access.check import Check
 from corgi.broker.service.futures import Future

@@ -7,7 +7,7 @@ from access_world import produce
 from transactional_producer import Producer, node_at
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.kafka.errors import Code
 from corgi.core.state.commands import encode_feature_level

@@ -23,10 +23,10 @@ from corgi.base.auth.credentials import (
     credential_of,
     parse_credential,
 )
+from corgi.base.auth.directory import EMPTY
 from corgi.base.auth.policy import Policy
 from corgi.base.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Authenticated, Challenge, Plain, Refused, Scram, begin
 from corgi.base.auth.security import Security, User
-from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
 from effort import cases
 

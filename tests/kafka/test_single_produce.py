@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kafka_world import KafkaClient, KafkaNode
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.records import encode_batch
 from corgi.broker.kafka.apis import produce

@@ -13,10 +13,10 @@ import pytest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.base.topic_settings import KAFKA_HINTS, ParsedSettings
+from corgi.base.topics.topic_settings import KAFKA_HINTS, ParsedSettings
 from corgi.broker.kafka.topic_config import TopicKeys
 from corgi.broker.kafka.topic_keys import APPLIED, INT64, KAFKA_KEYS, Treatment
-from corgi.core.state.settings import check_compatible, check_level, check_settings
+from corgi.core.state.metadata.settings import check_compatible, check_level, check_settings
 
 DEFAULTS = json.loads((Path(__file__).parent / "kafka_4_4_topic_defaults.json").read_text(encoding="utf-8"))
 KEYS = TopicKeys(3)

@@ -10,7 +10,7 @@ from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, requ
 from transactional_producer import COMMIT_OFFSETS, Producer
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import ClassicCommits

@@ -11,8 +11,8 @@ from transactional_producer import END, Producer, node_at
 from corgi.base import levels
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.kafka.errors import Code
-from corgi.core.state.producer_names import EPOCHS_PER_NAME
-from corgi.core.state.transaction_rules import EPOCH_MAX
+from corgi.core.state.atomic.transaction_rules import EPOCH_MAX
+from corgi.core.state.metadata.producer_names import EPOCHS_PER_NAME
 from one_node import START_MS
 
 API_VERSIONS = 18

@@ -16,7 +16,7 @@ from corgi.base.records import encode_batch, restamped
 from corgi.broker.kafka.errors import Code
 from corgi.broker.service.futures import Future
 from corgi.broker.transactions.record_format import TransactionState, decode, encode
-from corgi.core.state.transaction_rules import EPOCH_MAX
+from corgi.core.state.atomic.transaction_rules import EPOCH_MAX
 from one_node import START_MS
 
 TIMEOUT_MS = 1000

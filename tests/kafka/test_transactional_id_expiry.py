@@ -8,7 +8,7 @@ from corgi.base import levels
 from corgi.base.limits import REMEMBERED_MS
 from corgi.broker.kafka.errors import Code
 from corgi.broker.messages import producer_expiry
-from corgi.core.state import transaction_records
+from corgi.core.state.atomic import transaction_records
 from corgi.wire.node_messages import ConfigureCluster
 
 DAY_S = 86_400.0

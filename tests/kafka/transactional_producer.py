@@ -7,7 +7,7 @@ from typing import Any
 
 from kafka_world import KafkaNode, fields_of, nested, request
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch, restamped
 from corgi.core.state.commands import encode_feature_level

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from corgi import CorgiError
-from corgi.core.state.timer_keys import public_id
+from corgi.core.state.delays.timer_keys import public_id
 from corgi.mirror.partition import Partition
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually

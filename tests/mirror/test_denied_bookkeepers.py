@@ -13,7 +13,7 @@ import corgi
 from corgi.base.auth.access import Access, Kind, Operation, Rule
 from corgi.base.auth.credentials import new_credentials
 from corgi.base.auth.security import Security, User
-from corgi.base.mirrors import WITHOUT_BOOKKEEPER
+from corgi.base.mirroring.mirrors import WITHOUT_BOOKKEEPER
 from corgi.cli.main import main
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.kafka.connection import Login

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, Progress
-from corgi.base.origin_headers import SCHEDULE, SCHEDULED_AT
+from corgi.base.jobs.origin_headers import SCHEDULE, SCHEDULED_AT
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, DedupRows, Progress
 from corgi.base.records import encode_batch, read_batch
 from corgi.mirror.job_partition import JobPartition
 from corgi.mirror.source import SourceTopic

@@ -15,7 +15,7 @@ from mirror_fixture import MirrorFixture, false_on_error, rows, two_clusters
 
 import corgi
 from corgi import CorgiError
-from corgi.cli import mirror as commands
+from corgi.cli.copies import mirror as commands
 from corgi.client.admin.mirrors import frozen_topics
 from corgi.mirror import freezing, promotion
 from corgi.mirror.comparison import compare_topics

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base import job_state, mirrors
-from corgi.base.job_state import CopiedTimer, DedupRows
+from corgi.base.mirroring import job_state, mirrors
+from corgi.base.mirroring.job_state import CopiedTimer, DedupRows
 from corgi.mirror import job_requests
 
 items = st.one_of(

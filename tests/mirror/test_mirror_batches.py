@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.batch import HEADER, parse_header
+from corgi.base.batches.batch import HEADER, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.mirrors import BATCHES_MAX
+from corgi.base.mirroring.mirrors import BATCHES_MAX
 from corgi.base.records import Record, decode_batch, encode_batch, sign
-from corgi.core.state.compaction import NewestOffsets, survivors
-from corgi.core.state.mirrored import place_batches
+from corgi.core.state.mirroring.mirrored import place_batches
+from corgi.core.state.partitions.compaction import NewestOffsets, survivors
 from corgi.mirror.batches import Run, UncopyableError, empty_batch, prepare
 from corgi.mirror.partition import REPORT_S, Partition
 from corgi.mirror.source import Bounds, Fetched, Leader, SourceTopic

@@ -15,7 +15,7 @@ import pytest
 from mirror_fixture import false_on_error, two_clusters
 
 from corgi import CorgiError, MirroredTopic, connect
-from corgi.cli.mirror import SourceOptions, _overrides, _progress_bars, _rate, run_
+from corgi.cli.copies.mirror import SourceOptions, _overrides, _progress_bars, _rate, run_
 from corgi.mirror.freezing import KAFKA
 from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker

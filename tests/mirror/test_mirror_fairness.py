@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
 from corgi.mirror.copier import Copier

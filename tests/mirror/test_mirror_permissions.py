@@ -11,11 +11,11 @@ from standby_support import job_state_of, take
 
 import corgi
 from corgi.base.auth.access import Kind, Operation, Rule
-from corgi.base.declarations import Declared, Origin
 from corgi.base.ids import TopicId
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, JobEntry, Progress
-from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
-from corgi.base.queue_controls import Controls
+from corgi.base.jobs.declarations import Declared, Origin
+from corgi.base.jobs.queue_controls import Controls
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, GroupControls, JobEntry, Progress
+from corgi.base.mirroring.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
 from corgi.base.records import encode_batch
 from corgi.client.admin.users import _change, _rule_edits
 from corgi.mirror import jobs, unread

@@ -16,7 +16,7 @@ from mirror_fixture import MirrorFixture, false_on_error, two_clusters
 
 from corgi import CorgiError, MirroredTopic
 from corgi.base.ids import Offset, TopicId
-from corgi.base.mirrors import Finding, MirrorOverview, MirrorReport
+from corgi.base.mirroring.mirrors import Finding, MirrorOverview, MirrorReport
 from corgi.cli.main import main
 from corgi.client.admin.mirrors import summarize
 from corgi.mirror.copier import Totals
@@ -90,7 +90,7 @@ def test_only_a_lenient_status_accepts_missing_job_state(
     monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], code: int
 ) -> None:
     topics = status({"queues": "true", "label.mirror_without_jobs": "true"})
-    monkeypatch.setattr("corgi.cli.mirror.run", lambda work: work.close() or (topics, {}))
+    monkeypatch.setattr("corgi.cli.copies.mirror.run", lambda work: work.close() or (topics, {}))
     assert main(["mirror", "status", *flags]) == code
 
 

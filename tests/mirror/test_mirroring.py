@@ -19,7 +19,7 @@ from mirror_fixture import Copying, MirrorFixture, committed, false_on_error, ka
 
 import corgi
 from corgi import CorgiError
-from corgi.base.mirrors import MirrorEntry
+from corgi.base.mirroring.mirrors import MirrorEntry
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.mirror import copier
 from corgi.mirror.batches import empty_batch

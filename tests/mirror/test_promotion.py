@@ -14,7 +14,7 @@ from mirror_fixture import FAST, Copying, MirrorFixture, committed, false_on_err
 from random_history import DAY_MS, compare_after_promotion, finish_retention, seeds
 
 from corgi import CorgiError
-from corgi.base.mirrors import MirrorEntry
+from corgi.base.mirroring.mirrors import MirrorEntry
 from corgi.mirror import cuts, groups, results, unread
 from corgi.mirror.copier import Copier
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from standby_support import NEVER, job_state_of, machine_of, refuse_items, same, stall, take
 
 from corgi import CorgiError
-from corgi.base.job_state import CopiedSchedule, CopiedTimer
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer
 from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.mirror import jobs
 from corgi.mirror.batches import prepare
@@ -232,7 +232,7 @@ async def test_schedules_are_followed_and_a_run_in_the_gap_is_repeated(world, mo
 
 
 async def test_schedule_is_replaced_at_the_limit_after_a_restart(world, monkeypatch):
-    monkeypatch.setattr("corgi.core.state.schedules.SCHEDULES_MAX", 1)
+    monkeypatch.setattr("corgi.core.state.delays.schedules.SCHEDULES_MAX", 1)
     await world.source.schedules.put("old", "jobs", b"", cron=NEVER)
     await copy(world)
     await world.source.schedules.delete("old", "jobs")
@@ -351,7 +351,7 @@ async def test_timer_in_the_gap_stays_if_the_timer_that_it_replaced_is_refused(w
 
 
 async def test_timers_and_their_stand_ins_may_exceed_the_limit(world, monkeypatch):
-    monkeypatch.setattr("corgi.core.state.timers.TIMERS_MAX", 1)
+    monkeypatch.setattr("corgi.core.state.delays.timers.TIMERS_MAX", 1)
     await remind(world, b"first")
     await copy(world)
     await fire_and_finish(world)

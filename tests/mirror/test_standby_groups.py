@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from corgi.base import mirrors
+from corgi.base.mirroring import mirrors
 from corgi.broker.service.standby import is_primary_group
-from corgi.core.state.mirror_state import JobCopy, MirrorState
+from corgi.core.state.mirroring.mirror_state import JobCopy, MirrorState
 from corgi.mirror.plan import Selection, pattern
 
 

@@ -10,7 +10,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 from mirror_fixture import two_clusters
 
-from corgi.cli import mirror as commands
+from corgi.cli.copies import mirror as commands
 from corgi.client.admin.mirrors import frozen_topics
 from corgi.mirror.target import Target
 from waiting import eventually

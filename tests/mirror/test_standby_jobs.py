@@ -11,9 +11,9 @@ from standby_support import NEVER, job_state_of, machine_of, same, take
 
 import corgi
 from corgi import CorgiError
-from corgi.base import job_state, mirrors
+from corgi.base.mirroring import job_state, mirrors
 from corgi.broker.messages import job_reads
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.mirror import jobs
 from corgi.mirror.copier import Copier
 from corgi.mirror.corgi_source import CorgiSource

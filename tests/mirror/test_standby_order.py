@@ -11,7 +11,7 @@ import pytest
 from mirror_fixture import committed, false_on_error, two_clusters
 from standby_support import NEVER, job_state_of, refuse_items, same, take
 
-from corgi.base.job_state import CopiedTimer
+from corgi.base.mirroring.job_state import CopiedTimer
 from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.broker.topics import reclaiming
 from corgi.mirror import jobs

@@ -9,7 +9,7 @@ from standby_support import NEVER
 from corgi.broker.delays import scheduler
 from corgi.broker.delays.schedule_moves import ScheduleMoves
 from corgi.broker.service.futures import Future
-from corgi.core.state.schedules import Phase
+from corgi.core.state.delays.schedules import Phase
 from waiting import eventually
 
 pytestmark = pytest.mark.long

@@ -8,7 +8,7 @@ from mirror_fixture import two_clusters
 from standby_support import job_state_of, same, take
 
 from corgi import CorgiError
-from corgi.base.job_state import JobEntry
+from corgi.base.mirroring.job_state import JobEntry
 from corgi.mirror import jobs
 from corgi.mirror.job_promotion import JobPromotion
 from corgi.mirror.target import Target

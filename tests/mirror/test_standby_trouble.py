@@ -11,8 +11,8 @@ from standby_support import NEVER, job_state_of, refuse_items, same, stall, take
 
 from corgi import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_state import CopiedSchedule, CopiedTimer
-from corgi.base.mirrors import MirrorEntry
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer
+from corgi.base.mirroring.mirrors import MirrorEntry
 from corgi.client.admin import mirrors as status
 from corgi.client.transport.requests import ask_for
 from corgi.mirror import jobs

@@ -13,12 +13,12 @@ from mirror_fixture import FAST
 from msgspec.structs import replace
 
 import corgi
-from corgi.base import directory as limits
+from corgi.base.auth import directory as limits
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.auth.credentials import new_credentials
-from corgi.base.directory import EMPTY, Directory, Edit, Origin, Removal, RuleRecord, UserCopy, UserRecord
+from corgi.base.auth.directory import EMPTY, Directory, Edit, Origin, Removal, RuleRecord, UserCopy, UserRecord
 from corgi.base.levels import Level
-from corgi.core.state.directory import Change, changed, merged, sections
+from corgi.core.state.metadata.directory import Change, changed, merged, sections
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.kafka.connection import Login
 from corgi.mirror.kafka.source import KafkaSource

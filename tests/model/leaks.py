@@ -7,7 +7,7 @@
 import asyncio
 
 import corgi
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from model.census import Census
 from model.states import Mismatch
 

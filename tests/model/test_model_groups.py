@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.queues import timer_purge
 from model.jobs.administration import CreateGroup, RunTasks
 from model.jobs.publishing import Publish

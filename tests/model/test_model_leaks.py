@@ -10,7 +10,7 @@ from corgi.broker.queues import sessions
 from corgi.broker.service.changes import GroupChanges
 from corgi.broker.transactions.decisions import Decisions
 from corgi.client.core.routing import Routing
-from corgi.core.state.settled_sets import SettledSets
+from corgi.core.state.queues.settled_sets import SettledSets
 from model import leaks
 from model.census import Census
 from model.jobs.consuming import StartWorker

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 import corgi
-from corgi.base.job_results import Ending
+from corgi.base.jobs.job_results import Ending
 from corgi.broker.trace.submitted_jobs import JobHistory
 from corgi.client.consume.handlers import threads
 from corgi.lab.sim import limits

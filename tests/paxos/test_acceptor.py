@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from corgi.base.command import encode_value
+from corgi.base.cluster.command import encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.ports import LogRecord
 from corgi.core.paxos.acceptor import Acceptor

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import Buffer, encode_value
+from corgi.base.cluster.command import Buffer, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.limits import PROMISE_CHUNK_BYTES
 from corgi.core.paxos.acceptor import Acceptor, Vote

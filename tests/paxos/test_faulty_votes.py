@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import Buffer, encode_value
+from corgi.base.cluster.command import Buffer, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_ballot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.core.paxos.leader import Candidate, Undecided

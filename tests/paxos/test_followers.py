@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import HEDGE_S, RETRANSMIT_S
 from corgi.core.paxos.followers import Followers

@@ -8,8 +8,8 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
+from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState, Incarnation, same_history
 from corgi.base.errors import CorgiError
-from corgi.base.incarnation import EARLIER_RELEASE, FoundingState, Incarnation, same_history
 from corgi.core.paxos.founding import Founding
 from effort import cases
 

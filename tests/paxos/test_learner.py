@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import Buffer, encode_value
+from corgi.base.cluster.command import Buffer, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.core.paxos.acceptor import Acceptor
 from corgi.core.paxos.learner import COMING_S, LEARN_RETRY_S, Learner

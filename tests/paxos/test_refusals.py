@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import Buffer, encode_value
+from corgi.base.cluster.command import Buffer, encode_value
+from corgi.base.cluster.incarnation import EARLIER_RELEASE, UPGRADED, FoundingState, Incarnation
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_ballot
-from corgi.base.incarnation import EARLIER_RELEASE, UPGRADED, FoundingState, Incarnation
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.core.paxos.acceptor import UNREADABLE
 from corgi.core.paxos.founding import Founding

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import pytest
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.replica_sets import ReplicaSet, changed, encode_change, may_change_set
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_ballot, make_origin
 from corgi.base.records import encode_batch
-from corgi.base.replica_sets import ReplicaSet, changed, encode_change, may_change_set
 from corgi.broker.node.paxos_host import PaxosHost
 from corgi.core.paxos.messages import Accept, Accepted, Learned
 from corgi.core.paxos.node_messages import ReadSlot, ReadSlots

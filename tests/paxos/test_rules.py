@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from corgi.base import errors
-from corgi.base.command import CommandKind, iter_commands
+from corgi.base.cluster.command import CommandKind, iter_commands
 from corgi.base.ids import NodeId, Slot, TopicId, make_ballot
 from corgi.base.ports import RecordKind
 from corgi.base.records import encode_batch
@@ -26,7 +26,7 @@ from corgi.core.paxos.messages import (
     Rejoined,
     Remembered,
 )
-from corgi.core.state.producer_names import key_of
+from corgi.core.state.metadata.producer_names import key_of
 from memory_cluster import Cluster, records_of
 
 

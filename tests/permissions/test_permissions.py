@@ -23,8 +23,8 @@ from websockets.asyncio.client import connect as connect_socket
 
 import corgi
 from corgi.base.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Operation, Rule
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
-from corgi.base.directory import Edit
 from corgi.base.ids import FIRST_USER_TOPIC
 from corgi.broker.users.guard import Guard
 from corgi.cli.exit_codes import Exit

@@ -14,7 +14,7 @@ import pytest
 from net_world import CLUSTER, HOST, options
 
 import corgi
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
 from corgi.server.runtime.disk import DiskOptions

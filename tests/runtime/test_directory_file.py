@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from corgi.base.auth.directory import EMPTY, Directory, TokenRecord, UserRecord
 from corgi.base.auth.security import Security
 from corgi.base.auth.tokens import RECOVERY_FILE, digest_of
-from corgi.base.directory import EMPTY, Directory, TokenRecord, UserRecord
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import connect

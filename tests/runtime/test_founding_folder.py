@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from corgi.base import levels
+from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState, Incarnation
 from corgi.base.errors import CorgiError
-from corgi.base.incarnation import EARLIER_RELEASE, FoundingState, Incarnation
 from corgi.server.backup.restore import restoring
 from corgi.server.runtime import folder as module
 from corgi.server.runtime.folder import IDENTITY, SPOOL, Folder, holds_node

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from corgi.base.cluster.memory import MemoryReading
 from corgi.base.limits import MIB
-from corgi.base.memory import MemoryReading
 from corgi.server.runtime.memory import MemoryFiles, release_free_memory
 
 RESIDENT = 60 * MIB

@@ -13,7 +13,7 @@ import pytest
 from net_world import CLUSTER, HOST, options
 
 import corgi
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import NO_QUORUM, CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import KIB

@@ -10,8 +10,8 @@ import pytest
 from net_world import CLUSTER, HOST, Probe, Witness, options
 
 from corgi.base import levels
+from corgi.base.cluster.gossip import Kind, Packet
 from corgi.base.errors import CorgiError
-from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions

@@ -13,7 +13,7 @@ from net_world import HOST, Probe
 import corgi
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.server.runtime import ticks
 from corgi.testing.embedded import Broker
 from corgi.wire import messages as m

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 import pytest
 
-from corgi.base.address import Address, is_loopback, parse_address
+from corgi.base.cluster.address import Address, is_loopback, parse_address
 from corgi.base.errors import CorgiError
 from corgi.server.config import KEYS, NESTED, UNSAFE_PHRASE, ServerConfig, check, load
 from corgi.server.config_keys import describe_keys

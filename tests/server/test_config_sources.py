@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.cli.config_flags import flags_class
 from corgi.cli.main import build, main
+from corgi.cli.programs.config_flags import flags_class
 from corgi.server.config import KEYS, ServerConfig, gather, load
 from corgi.server.config_sources import MAY_BE_EMPTY, flag_of, from_environment, from_flags
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.server import joining
 from corgi.server.cluster_folder import ClusterFolder

@@ -11,7 +11,7 @@ import pytest
 from tests.broker.queues.share_cluster import Member, ShareCluster
 
 import corgi
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.broker.queues.job_counts import STATES
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT
 from corgi.client.admin.queue_controls import GroupQueues

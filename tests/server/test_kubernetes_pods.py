@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from corgi.base.cluster.incarnation import FoundingState, Incarnation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.admin.nodes import ClusterNode

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main

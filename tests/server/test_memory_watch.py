@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from corgi.base.cluster.memory import MemoryReading
 from corgi.base.limits import MIB
-from corgi.base.memory import MemoryReading
 from corgi.broker.service.changes import GroupChanges
 from corgi.server import memory_watch
 from waiting import eventually

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.server.metrics import REQUEST_BYTES_MAX, STEPS_AT_ONCE, MetricsServer, Sample
 from corgi.server.ports import reserve_free

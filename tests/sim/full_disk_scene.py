@@ -5,7 +5,7 @@ from __future__ import annotations
 from storage_scene import BUSY, TOPIC, WALL_MS, Scene
 
 from corgi.base import errors
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
 from corgi.broker.service.fence import Unfenced

@@ -8,9 +8,9 @@ from full_disk_scene import FullScene
 from storage_scene import BUSY, KIB
 
 from corgi.base import errors
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import META
-from corgi.core.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, placement_change
+from corgi.core.state.metadata.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, placement_change
 from corgi.lab.sim.cluster import Cluster, ClusterOptions, address_of
 from corgi.lab.sim.world import World
 from corgi.wire.messages import CreateTopic

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.limits import KIB
 from corgi.base.records import encode_batch
 from corgi.broker.service.fence import Unfenced
 from corgi.core.state.commands import encode_log_start
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.cluster import Cluster, ClusterOptions
 from corgi.lab.sim.world import World
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteRecords

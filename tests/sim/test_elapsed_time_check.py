@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from check_support import Scene
 
-from corgi.base.command import encode_value
+from corgi.base.cluster.command import encode_value
 from corgi.base.ids import Slot
 from corgi.base.levels import ELAPSED_TIME
 from corgi.lab.sim.checks.elapsed_time import ElapsedTimeCheck

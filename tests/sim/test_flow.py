@@ -14,7 +14,7 @@ from dataclasses import replace
 import pytest
 
 from corgi.base import limits
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
 from corgi.broker.node import paxos_host

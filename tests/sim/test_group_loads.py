@@ -6,7 +6,7 @@ import pytest
 from move_scene import Moves
 from storage_scene import BUSY, KIB, WALL_MS
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.records import encode_batch
 from corgi.broker.membership import loads
 from corgi.core.paxos.node_messages import GroupLoad

@@ -6,7 +6,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from corgi.base.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_origin
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.broker.recovery.node_records import NO_GROUP, NodeRecord

@@ -9,12 +9,12 @@ import pytest
 from check_support import Scene
 
 from chunk_commands import chunk_command
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import NodeId, Offset, Slot
 from corgi.base.levels import NEWEST
 from corgi.base.records import encode_batch
 from corgi.core.state.commands import encode_log_start, encode_partition_close, encode_partition_open
-from corgi.core.state.reclaim import encode_reclaim
+from corgi.core.state.partitions.reclaim import encode_reclaim
 from corgi.lab.sim.checks.chunks import Chunks
 from corgi.lab.sim.checks.log_starts import LogStarts
 from corgi.lab.sim.world import WALL_AT_ZERO_MS

@@ -11,7 +11,7 @@ from move_scene import MEMORY, Moves
 from storage_scene import BUSY, KIB
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import ballot_node
 from corgi.broker.election.leadership import Leadership
@@ -19,7 +19,7 @@ from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.paxos_groups.group import ReplicaState
 from corgi.broker.recovery.identity import Identity
 from corgi.core.paxos.messages import Refuse
-from corgi.core.state.nodes import GroupPlacement, placement_change
+from corgi.core.state.metadata.nodes import GroupPlacement, placement_change
 from corgi.wire.node_messages import RemoveNode
 
 pytestmark = pytest.mark.long

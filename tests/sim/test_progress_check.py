@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.paxos_groups.proposals import Proposals
 from corgi.lab.sim.checks.liveness import BOUND_S, Liveness

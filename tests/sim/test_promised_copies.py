@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from storage_scene import BUSY
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.core.paxos.node_messages import Announce
-from corgi.core.state.nodes import GroupPlacement, placement_change
+from corgi.core.state.metadata.nodes import GroupPlacement, placement_change
 
 pytestmark = pytest.mark.long
 

@@ -6,8 +6,8 @@ import pytest
 from check_support import Scene
 
 from corgi.base.ids import TopicId
-from corgi.core.state.retry_table import NO_RETRIES, Try
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.retry_table import NO_RETRIES, Try
+from corgi.core.state.queues.settled import Settled
 from corgi.lab.sim.checks.queue_retries import Delivery, RetryCheck
 
 MESSAGE = Delivery(TopicId(16), 0, "app", 7)

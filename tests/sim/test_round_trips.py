@@ -15,7 +15,7 @@ from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.options import ClientOptions
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.lab.history.model import History
 from corgi.lab.sim.clients import machines
 from corgi.lab.sim.clients.context import RunContext

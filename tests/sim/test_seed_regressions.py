@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot, make_origin, next_boot, origin_boot
 from corgi.base.limits import IDLE_PAUSE_S
 from corgi.base.ports import Hole, LogRecord, RecordKind
-from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.paxos_groups.known_sets import KnownSets

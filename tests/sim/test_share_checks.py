@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from check_support import Scene
 
-from corgi.core.state.retry_table import NO_RETRIES, Try
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.retry_table import NO_RETRIES, Try
+from corgi.core.state.queues.settled import Settled
 from corgi.lab.sim.checks.queue_ledger import PartitionRecord
 from corgi.lab.sim.clients.queue_context import SHARE_GROUP
 from corgi.lab.sim.clients.share_members import CUT_OFF_S, ShareGroup

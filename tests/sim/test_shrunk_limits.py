@@ -6,7 +6,8 @@ import pytest
 
 from corgi.broker.service import steps
 from corgi.broker.topics import compaction
-from corgi.core.state import settled, snapshot
+from corgi.core.state.queues import settled
+from corgi.core.state.snapshots import snapshot
 from corgi.lab.sim import limits
 
 pytestmark = pytest.mark.long

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.election.leadership import RETURN_AFTER_S
 from corgi.lab.sim.cluster import Cluster, ClusterOptions

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from storage_scene import BUSY, GROUPS, Scene
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position, Slot
 from corgi.base.ports import SnapshotName

@@ -2,22 +2,22 @@
 
 import numpy as np
 
-from corgi.base.batch_digests import NO_DIGEST
+from corgi.base.batches.batch_digests import NO_DIGEST
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, Slot, TopicId
 from corgi.base.limits import PRODUCER_WINDOW
 from corgi.broker.key_index.memtable import MEMTABLE_POSTINGS, Memtable
 from corgi.broker.key_index.runs import Run
 from corgi.broker.trace.index import Builder, HistoryIndexes
-from corgi.core.state.cursors import SETTLEMENT, CheckpointKey
-from corgi.core.state.dedup import DedupEntry, DedupIds, portable_key
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.partition_transactions import PartitionTransactions
-from corgi.core.state.producers import Producer
-from corgi.core.state.retry_table import RetryTable, Try
-from corgi.core.state.settled import Settled, settle
-from corgi.core.state.settlement_records import Settlement
-from corgi.core.state.timer_table import Timer, TimerTable
-from corgi.core.state.trace_notes import HistoryRecord
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
+from corgi.core.state.consumers.cursors import SETTLEMENT, CheckpointKey
+from corgi.core.state.delays.dedup import DedupEntry, DedupIds, portable_key
+from corgi.core.state.delays.timer_table import Timer, TimerTable
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.producers import Producer
+from corgi.core.state.queues.retry_table import RetryTable, Try
+from corgi.core.state.queues.settled import Settled, settle
+from corgi.core.state.queues.settlement_records import Settlement
+from corgi.core.state.queues.trace_notes import HistoryRecord
 
 TOPIC = TopicId(100)
 NOW_MS = 1_800_000_000_000

@@ -7,7 +7,7 @@ from random import Random
 from state_values import GROUPS, TOPIC, batch, data, encode_log_time
 
 from corgi.base import levels
-from corgi.base.command import ANY_WRITER, CommandKind, encode_command, encode_data, encode_value
+from corgi.base.cluster.command import ANY_WRITER, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.ids import META, Ballot, NodeId, TopicId, make_origin
 from corgi.core.state.commands import (
     encode_epoch,
@@ -19,7 +19,7 @@ from corgi.core.state.commands import (
     guard_topic_absent,
     guard_topic_at,
 )
-from corgi.core.state.topics import TopicRecord, encode_topic_record
+from corgi.core.state.metadata.topics import TopicRecord, encode_topic_record
 
 
 def random_batch(random: Random, time_ms: int) -> bytes:

@@ -7,13 +7,13 @@ from state_values import TOPIC, Driver
 from transaction_commands import code
 
 from corgi.base import levels
-from corgi.base.command import ANY_WRITER, CommandKind, encode_value
+from corgi.base.cluster.command import ANY_WRITER, CommandKind, encode_value
 from corgi.base.ids import Slot
 from corgi.core.state.commands import encode_feature_level, encode_partition_open
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Outcome
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.snapshots.snapshot import Capture
 
 
 class RestartingDriver(Driver):

@@ -6,7 +6,7 @@ from state_values import GROUPS
 
 from corgi.base.ids import GroupId
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 
 def joined(sections: list[tuple[int, list[bytes]]]) -> list[tuple[int, bytes]]:

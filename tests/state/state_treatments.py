@@ -5,11 +5,11 @@ Before you add a row, check each of its four statements against the code, and te
 
 from typing import NamedTuple
 
-from corgi.core.state.cursors import Cursor
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.consumers.cursors import Cursor
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import Settled
-from corgi.core.state.settled_sets import SettledSets
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settled_sets import SettledSets
 
 
 class StateTreatment(NamedTuple):

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from corgi.base.batch import HEADER
-from corgi.base.command import CommandKind, encode_command, encode_data
+from corgi.base.batches.batch import HEADER
+from corgi.base.cluster.command import CommandKind, encode_command, encode_data
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, TopicId, make_origin
 from corgi.core.state.commands import GuardKind, LogTime, encode_partition_open
 from corgi.core.state.machine import Machine, Outcome

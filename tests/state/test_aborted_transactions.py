@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import Offset
-from corgi.core.state.partition_transactions import Aborted, PartitionTransactions
+from corgi.core.state.atomic.partition_transactions import Aborted, PartitionTransactions
 
 END = 24
 OFFSETS = st.integers(0, END)

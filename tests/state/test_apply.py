@@ -6,7 +6,7 @@ import pytest
 from state_values import GROUPS, TOPIC, Driver, batch, data, guard_leader_at
 
 from corgi.base import errors, levels
-from corgi.base.command import (
+from corgi.base.cluster.command import (
     COMMAND_HEADER,
     VALUE_HEADER_BYTES,
     CommandKind,

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_append, encode_command, encode_value
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_origin
 from corgi.base.records import encode_batch
 from corgi.core.state.backups import CUTS_MAX, NO_BACKUPS, Barrier, encode_barrier
 from corgi.core.state.commands import encode_partition_open
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 FIRST, SECOND = (CommandKind.CUT, encode_barrier(7, second=False)), (CommandKind.CUT, encode_barrier(7, second=True))
 OPEN = (CommandKind.PARTITION_OPEN, encode_partition_open(FIRST_USER_TOPIC, [0], 1, {}))

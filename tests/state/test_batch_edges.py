@@ -11,16 +11,16 @@ from state_values import TOPIC, batch, data
 from transaction_commands import PID, begin, code
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_LOG_APPEND_TIME, ATTRIBUTE_TRANSACTIONAL, HEADER, parse_header
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.directory import Owner
+from corgi.base.auth.directory import Owner
+from corgi.base.batches.batch import ATTRIBUTE_LOG_APPEND_TIME, ATTRIBUTE_TRANSACTIONAL, HEADER, parse_header
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import EVENTS, NodeId, make_origin
 from corgi.base.records import encode_placeholder
-from corgi.core.state import schedules
 from corgi.core.state.commands import encode_partition_close, guard_producer_at
 from corgi.core.state.data_records import DataRecordKind, data_record
-from corgi.core.state.producers import SEQUENCE_MASK
-from corgi.core.state.schedules import Deleted, Fired, Schedule
+from corgi.core.state.delays import schedules
+from corgi.core.state.delays.schedules import Deleted, Fired, Schedule
+from corgi.core.state.partitions.producers import SEQUENCE_MASK
 
 GUARDS = [guard_producer_at(0, 0)]
 HOURLY = Schedule(TOPIC, "a", 0, "0 * * * *", "UTC", "once", b"12345", 100)

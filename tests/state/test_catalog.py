@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 
 from corgi.base import levels
 from corgi.base.ids import META
-from corgi.core.state import catalog
-from corgi.core.state.catalog import Catalog, Update
 from corgi.core.state.machine import Machine
-from corgi.core.state.nodes import GroupPlacement, encode_changes, placement_change
-from corgi.core.state.topics import TopicRecord, encode_topic_record
+from corgi.core.state.metadata import catalog
+from corgi.core.state.metadata.catalog import Catalog, Update
+from corgi.core.state.metadata.nodes import GroupPlacement, encode_changes, placement_change
+from corgi.core.state.metadata.topics import TopicRecord, encode_topic_record
 
 NODE = st.integers(0, 2)
 STEP = st.one_of(st.sampled_from("abc"), st.integers(1, 2), st.tuples(NODE), st.tuples(NODE, NODE, st.integers(0, 9)))

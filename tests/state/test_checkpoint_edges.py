@@ -11,15 +11,23 @@ from restarting_driver import RestartingDriver
 from state_values import TOPIC, batch
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GROUPS
 from corgi.base.records import encode_batch
-from corgi.core.state import consumer_groups, cursors, settled, settled_sets
 from corgi.core.state.commands import CursorGuard, encode_log_start, encode_partition_close
-from corgi.core.state.cursors import CheckpointKey, CheckpointRecord, Cursor, CursorKey, Cursors, encode_checkpoint
-from corgi.core.state.settled import PIECE, Settled, ranges_of, settle
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.consumers import consumer_groups, cursors
+from corgi.core.state.consumers.cursors import (
+    CheckpointKey,
+    CheckpointRecord,
+    Cursor,
+    CursorKey,
+    Cursors,
+    encode_checkpoint,
+)
+from corgi.core.state.queues import settled, settled_sets
+from corgi.core.state.queues.settled import PIECE, Settled, ranges_of, settle
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 
 KEY, SET = CursorKey("app", TOPIC, 0, 0), SettledKey("app", TOPIC, 0)
 pack = msgspec.msgpack.encode

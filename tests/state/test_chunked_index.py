@@ -8,16 +8,16 @@ from state_values import TOPIC
 
 from chunked_log import ChunkedLog
 from corgi.base import errors
-from corgi.base.chunks import Provenance, directory_of
-from corgi.base.command import CommandKind
+from corgi.base.batches.chunks import Provenance, directory_of
+from corgi.base.cluster.command import CommandKind
 from corgi.core.delivery.committed import gather_for_reader
 from corgi.core.delivery.values import Values
-from corgi.core.state import blocks, index
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.partition_transactions import PartitionTransactions
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.partitions import blocks, index
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from effort import cases
 
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.core.state.cluster_settings import check_cluster_settings, topic_defaults
-from corgi.core.state.nodes import Nodes, View, encode_changes, settings_change
+from corgi.core.state.metadata.cluster_settings import check_cluster_settings, topic_defaults
+from corgi.core.state.metadata.nodes import Nodes, View, encode_changes, settings_change
 
 STORED = {"retention_ms": "5", "transaction_timeout_max_ms": "7"}
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from state_values import Driver, batch, data
 
 from corgi.base import errors
-from corgi.base.command import CommandKind, encode_command
+from corgi.base.cluster.command import CommandKind, encode_command
 from corgi.base.ids import NodeId, make_origin
 from corgi.core.state.machine import Outcome
 

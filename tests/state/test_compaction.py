@@ -11,12 +11,14 @@ from hypothesis import strategies as st
 from state_values import GROUPS, TOPIC, Driver
 
 from corgi.base import errors
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, CRC_FROM, parse_header
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, CRC_FROM, parse_header
+from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.records import OpenBatch, decode_batch, encode_batch
 from corgi.core.state.commands import encode_log_start, encode_partition_close, encode_partition_open
-from corgi.core.state.compaction import (
+from corgi.core.state.fingerprint import fingerprint
+from corgi.core.state.machine import Machine, Outcome
+from corgi.core.state.partitions.compaction import (
     CHANGES_MAX,
     Compacted,
     NewestOffsets,
@@ -24,11 +26,9 @@ from corgi.core.state.compaction import (
     horizon_due,
     survivors,
 )
-from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import Cleaned
-from corgi.core.state.machine import Machine, Outcome
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.partitions.index import Cleaned
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from timed_values import value_at
 
 CONFIG = {"cleanup": "compact", "delete_retention_ms": "1000"}

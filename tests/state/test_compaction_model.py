@@ -13,12 +13,19 @@ from state_values import TOPIC
 from transaction_commands import begin, end
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.core.state.commands import encode_log_start
-from corgi.core.state.compaction import Compacted, NewestOffsets, encode_compacted, horizon_due, outcomes, survivors
+from corgi.core.state.partitions.compaction import (
+    Compacted,
+    NewestOffsets,
+    encode_compacted,
+    horizon_due,
+    outcomes,
+    survivors,
+)
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,7 @@ from snapshot_support import joined, restore
 from state_values import TOPIC, Driver
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import NodeId
 from corgi.core.state.commands import (
@@ -18,9 +18,9 @@ from corgi.core.state.commands import (
     encode_feature_level,
     encode_owner,
 )
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshots.snapshot import Capture
 from corgi.server.backup.restore import prepare_state
 from corgi.server.backup.salvage import _make_sole_replica
 

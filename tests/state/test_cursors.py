@@ -11,7 +11,7 @@ from snapshot_support import restore
 from state_values import TOPIC, Driver, batch
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, GROUPS, Offset
 from corgi.core.state.commands import (
@@ -23,10 +23,10 @@ from corgi.core.state.commands import (
     guard_cursor_at,
     guard_group_at,
 )
-from corgi.core.state.consumer_groups import encode_group
-from corgi.core.state.cursors import CheckpointRecord, Cursor, CursorKey, Range, encode_checkpoint
+from corgi.core.state.consumers.consumer_groups import encode_group
+from corgi.core.state.consumers.cursors import CheckpointRecord, Cursor, CursorKey, Range, encode_checkpoint
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshots.snapshot import Capture
 
 KEY = CursorKey("billing", TOPIC, 3, 0)
 

@@ -13,11 +13,11 @@ from restarting_driver import RestartingDriver
 from state_values import TOPIC, batch, encode_log_time
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.core.state import dedup
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import DedupEntry, Published
+from corgi.core.state.delays import dedup
+from corgi.core.state.delays.dedup import DedupEntry, Published
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_STEP_MS, REMEMBERED_MS
-from corgi.core.state.dedup import BatchEntry, DedupEntry, DedupIds, Published, commit_key, portable_key
+from corgi.core.state.delays.dedup import BatchEntry, DedupEntry, DedupIds, Published, commit_key, portable_key
 
 
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:

@@ -9,15 +9,15 @@ import pytest
 from state_values import Driver, batch
 from transaction_commands import code
 
-from corgi.base import directory as limits
 from corgi.base import levels
-from corgi.base.command import CommandKind
-from corgi.base.directory import EMPTY, Directory, Edit, Owner, Removal, RuleRecord, TokenRecord, UserRecord
+from corgi.base.auth import directory as limits
+from corgi.base.auth.directory import EMPTY, Directory, Edit, Owner, Removal, RuleRecord, TokenRecord, UserRecord
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT
-from corgi.core.state import directory
 from corgi.core.state.commands import encode_feature_level
-from corgi.core.state.directory import Change, changed, encode_change, merged, sections
+from corgi.core.state.metadata import directory
+from corgi.core.state.metadata.directory import Change, changed, encode_change, merged, sections
 
 NOW_MS = 1_000
 

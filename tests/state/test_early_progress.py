@@ -6,19 +6,20 @@ from hypothesis import strategies as st
 from snapshot_support import joined, restore
 from state_values import TOPIC, Driver
 
-from corgi.base import errors, levels, mirrors
-from corgi.base.command import CommandKind
-from corgi.base.job_state import GroupControls, JobEntry, Progress, Reclaimed
-from corgi.base.mirrors import CopiedCursor, MirrorEntry
-from corgi.core.state import early_progress
+from corgi.base import errors, levels
+from corgi.base.cluster.command import CommandKind
+from corgi.base.mirroring import mirrors
+from corgi.base.mirroring.job_state import GroupControls, JobEntry, Progress, Reclaimed
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry
 from corgi.core.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, encode_partition_open
-from corgi.core.state.copied_jobs import encode_copied_jobs
-from corgi.core.state.cursors import CursorKey
+from corgi.core.state.consumers.cursors import CursorKey
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.mirrored import encode_mirrored
-from corgi.core.state.settled import PIECE
-from corgi.core.state.settlement_records import SettledKey
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.mirroring import early_progress
+from corgi.core.state.mirroring.copied_jobs import encode_copied_jobs
+from corgi.core.state.mirroring.mirrored import encode_mirrored
+from corgi.core.state.queues.settled import PIECE
+from corgi.core.state.queues.settlement_records import SettledKey
+from corgi.core.state.snapshots.snapshot import Capture
 from corgi.mirror.batches import empty_batch
 
 END = 3 * PIECE

@@ -5,14 +5,22 @@ from hypothesis import strategies as st
 from state_values import encode_log_time
 
 from corgi.base import levels
-from corgi.base.command import ANY_WRITER, NO_WRITER, CommandKind, check_value, encode_command, encode_value, writer_of
+from corgi.base.cluster.command import (
+    ANY_WRITER,
+    NO_WRITER,
+    CommandKind,
+    check_value,
+    encode_command,
+    encode_value,
+    writer_of,
+)
 from corgi.base.ids import make_ballot, make_origin
 from corgi.base.limits import CLOCK_HOLD_S
 from corgi.core.state.commands import encode_epoch, encode_feature_level
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 START_MS = 1_700_000_000_000
 YEAR_MS = 365 * 86_400_000

@@ -9,14 +9,15 @@ from restarting_driver import RestartingDriver
 from state_values import TOPIC
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
+from corgi.base.jobs.settlements import Cause
 from corgi.base.records import encode_batch
-from corgi.base.settlements import Cause
-from corgi.core.state import ending_ranges, job_changes, job_endings
 from corgi.core.state.commands import encode_feature_level, encode_log_start, guard_producer_at
-from corgi.core.state.ending_ranges import ENTRIES_MAX, MARKS, NO_ENDINGS, EndingRanges, Reason, with_entries
-from corgi.core.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
+from corgi.core.state.mirroring import job_changes
+from corgi.core.state.queues import ending_ranges, job_endings
+from corgi.core.state.queues.ending_ranges import ENTRIES_MAX, MARKS, NO_ENDINGS, EndingRanges, Reason, with_entries
+from corgi.core.state.queues.settlement_records import Examination, SettledKey, Settlement, encode_settlement
 
 SIZE = 60
 OPEN = None

@@ -5,12 +5,12 @@ from restarting_driver import RestartingDriver
 from state_values import TOPIC
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
+from corgi.base.jobs.settlements import Cause
 from corgi.base.records import encode_batch
-from corgi.base.settlements import Cause
-from corgi.core.state.settled import PIECE
-from corgi.core.state.settlement_records import Examination, SettledKey, Settlement, encode_settlement
+from corgi.core.state.queues.settled import PIECE
+from corgi.core.state.queues.settlement_records import Examination, SettledKey, Settlement, encode_settlement
 
 
 class FilteredQueue(RestartingDriver):

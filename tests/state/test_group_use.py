@@ -4,11 +4,11 @@ import pytest
 from state_values import TOPIC
 from transaction_commands import KEY, begin, checkpoint, code, end, owned
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GROUPS
 from corgi.core.state.commands import encode_feature_level
-from corgi.core.state.consumer_groups import encode_group, fence_key
-from corgi.core.state.cursors import NEW, CheckpointRecord, CursorKey, Cursors, encode_checkpoint
+from corgi.core.state.consumers.consumer_groups import encode_group, fence_key
+from corgi.core.state.consumers.cursors import NEW, CheckpointRecord, CursorKey, Cursors, encode_checkpoint
 
 COMMIT = encode_checkpoint(KEY, CheckpointRecord(1, "m", 5), 1)
 

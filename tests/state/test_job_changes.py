@@ -6,25 +6,36 @@ from hypothesis import strategies as st
 from snapshot_support import joined, restore
 from state_values import TOPIC, Driver
 
-from corgi.base import errors, job_state, levels
-from corgi.base.command import CommandKind
-from corgi.base.declarations import Declared, Origin
+from corgi.base import errors, levels
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Offset
-from corgi.base.job_state import CopiedSchedule, DedupRows, GroupControls, JobEntry, Progress, Reclaimed, Retries
-from corgi.base.mirrors import MirrorEntry
-from corgi.base.queue_controls import Controls
+from corgi.base.jobs.declarations import Declared, Origin
+from corgi.base.jobs.queue_controls import Controls
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import (
+    CopiedSchedule,
+    DedupRows,
+    GroupControls,
+    JobEntry,
+    Progress,
+    Reclaimed,
+    Retries,
+)
+from corgi.base.mirroring.mirrors import MirrorEntry
 from corgi.base.records import encode_batch
-from corgi.core.state import dedup, packed_table, retry_table, schedules, settled_sets, timers
+from corgi.core.state import packed_table
 from corgi.core.state.commands import encode_feature_level, encode_partition_open
-from corgi.core.state.copied_jobs import copied_set, encode_copied_jobs
+from corgi.core.state.delays import dedup, schedules, timers
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.job_changes import set_changes
-from corgi.core.state.mirror_state import MirrorState
-from corgi.core.state.mirrored import encode_mirrored
+from corgi.core.state.mirroring.copied_jobs import copied_set, encode_copied_jobs
+from corgi.core.state.mirroring.job_changes import set_changes
+from corgi.core.state.mirroring.mirror_state import MirrorState
+from corgi.core.state.mirroring.mirrored import encode_mirrored
 from corgi.core.state.packed_table import PackedTable
-from corgi.core.state.settled import PIECE, Settled, ranges_of, settle
-from corgi.core.state.settlement_records import SettledKey, Settlement
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.queues import retry_table, settled_sets
+from corgi.core.state.queues.settled import PIECE, Settled, ranges_of, settle
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
+from corgi.core.state.snapshots.snapshot import Capture
 from corgi.mirror.batches import empty_batch
 from corgi.server.backup.memory_groups import without_messages
 
@@ -69,7 +80,7 @@ def ranges_merged(settled):
 def test_any_set_becomes_the_source_and_then_follows_it(unrelated, steps):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry_table, "PAGE_ENTRIES", 2)
-        patch.setattr("corgi.core.state.job_changes.ROWS_MAX", 3)
+        patch.setattr("corgi.core.state.mirroring.job_changes.ROWS_MAX", 3)
         target, old = after(Settled(), unrelated), None
         for history in steps:
             new = after(old or Settled(), history)

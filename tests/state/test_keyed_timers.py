@@ -1,9 +1,9 @@
 """The index of timers by name agrees with the table, also after a snapshot."""
 
 from corgi.base import levels
-from corgi.base.origin_headers import keyed_name, named_timer_id
-from corgi.core.state.timer_keys import keyed_holders, new_key
-from corgi.core.state.timer_table import Timer, TimerTable
+from corgi.base.jobs.origin_headers import keyed_name, named_timer_id
+from corgi.core.state.delays.timer_keys import keyed_holders, new_key
+from corgi.core.state.delays.timer_table import Timer, TimerTable
 
 TOPIC = 17
 

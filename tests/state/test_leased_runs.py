@@ -11,11 +11,11 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import read_batch
-from corgi.core.state import retry_table, settled
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled, Try, ranges_of, settle
-from corgi.core.state.settled_sets import SettledSets
-from corgi.core.state.settlement_records import (
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues import retry_table, settled
+from corgi.core.state.queues.settled import Settled, Try, ranges_of, settle
+from corgi.core.state.queues.settled_sets import SettledSets
+from corgi.core.state.queues.settlement_records import (
     SettledKey,
     Settlement,
     encode_settlement,

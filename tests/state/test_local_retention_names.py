@@ -4,11 +4,11 @@ import itertools
 
 import pytest
 
-from corgi.base import mirrors
-from corgi.base.topic_settings import KAFKA_HINTS, KAFKA_LOCAL_RETENTION, ParsedSettings
+from corgi.base.mirroring import mirrors
+from corgi.base.topics.topic_settings import KAFKA_HINTS, KAFKA_LOCAL_RETENTION, ParsedSettings
 from corgi.broker.kafka.topic_config import TopicKeys, resets_except
 from corgi.broker.kafka.topic_keys import APPLIED
-from corgi.core.state.local_retention import changed_settings
+from corgi.core.state.metadata.local_retention import changed_settings
 
 KEYS = TopicKeys(3)
 BY_KAFKA = {"remote.storage.enable": "true", "local.retention.ms": "1000"}

@@ -7,16 +7,16 @@ from hypothesis import strategies as st
 from state_values import TOPIC, Driver, batch, data, encode_log_time
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_value
+from corgi.base.cluster.command import CommandKind, encode_value
 from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, GroupId, Offset, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
+from corgi.core.state.atomic.transaction_records import PREPARED, encode_record
 from corgi.core.state.commands import encode_feature_level
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.core.state.index import Cleaned
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.core.state.machine import Machine
+from corgi.core.state.partitions.index import Cleaned
 from corgi.core.state.rules import MALFORMED, UNSUPPORTED
 from corgi.core.state.timeline import MARK_MS, MARKS_MAX, PART, Timeline
-from corgi.core.state.transaction_records import PREPARED, encode_record
 
 LOG_TIME = CommandKind.LOG_TIME
 NOW_MS, AHEAD_MS = 10**12, 2 * 10**12

@@ -12,13 +12,13 @@ from restarting_driver import RestartingDriver
 from state_values import TOPIC, data
 from transaction_commands import code
 
-from corgi.base.batch import HEADER
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import HEADER
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
-from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry
 from corgi.core.state.commands import encode_partition_open
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.core.state.mirrored import encode_mirrored
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.mirroring.mirrored import encode_mirrored
 
 pytestmark = pytest.mark.long
 

@@ -11,17 +11,17 @@ from snapshot_support import joined, restore
 from state_values import TOPIC, Driver, batch
 
 from corgi.base import errors, levels
-from corgi.base.batch import HEADER
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import HEADER
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Offset
-from corgi.base.mirrors import CopiedCursor, MirrorEntry, MirrorReport
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry, MirrorReport
 from corgi.broker.topics.retention import due
 from corgi.core.state.commands import Owner, encode_feature_level, encode_owner, encode_partition_open
-from corgi.core.state.cursors import CursorKey, encode_checkpoint
+from corgi.core.state.consumers.cursors import CursorKey, encode_checkpoint
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.mirrored import encode_mirrored, holds_batches
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.mirroring.mirrored import encode_mirrored, holds_batches
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.snapshots.snapshot import Capture
 
 KEY = CursorKey("g", TOPIC, 0, 0)
 

@@ -7,8 +7,8 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.records import encode_batch
-from corgi.core.state import nodes as n
-from corgi.core.state.nodes import Change, GroupPlacement, Invite, NodeRecord, Nodes, Policy
+from corgi.core.state.metadata import nodes as n
+from corgi.core.state.metadata.nodes import Change, GroupPlacement, Invite, NodeRecord, Nodes, Policy
 
 RECORD = NodeRecord("host", 1, ("host", 2), bytes(16))
 

@@ -6,10 +6,10 @@ from state_values import TOPIC
 
 from chunked_log import ChunkedLog
 from corgi.base import errors
-from corgi.base.command import CommandKind
-from corgi.base.objects import CHUNK_AT, object_slot
-from corgi.core.state.offloading import Offloaded, OwnershipChange, encode_change, encode_offloaded
-from corgi.core.state.store_ownership import Ownership
+from corgi.base.batches.objects import CHUNK_AT, object_slot
+from corgi.base.cluster.command import CommandKind
+from corgi.core.state.partitions.offloading import Offloaded, OwnershipChange, encode_change, encode_offloaded
+from corgi.core.state.partitions.store_ownership import Ownership
 
 PREFIX = "cluster/first"
 

@@ -7,11 +7,11 @@ import pytest
 
 from corgi.base import levels
 from corgi.base.auth.credentials import ITERATIONS_MIN, PLAIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation, credential_of
+from corgi.base.auth.directory import EMPTY, Directory, Edit
 from corgi.base.auth.policy import Policy
 from corgi.base.auth.security import OPEN
-from corgi.base.directory import EMPTY, Directory, Edit
 from corgi.base.errors import CorgiError
-from corgi.core.state.directory import Change, changed, merged, sections
+from corgi.core.state.metadata.directory import Change, changed, merged, sections
 
 
 def credential(password, mechanism=SCRAM_SHA_256, salt=b"salt"):

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.core.state.settled import PIECE, Settled, ranges_of, settle, with_ranges
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.queues.settled import PIECE, Settled, ranges_of, settle, with_ranges
+from corgi.core.state.queues.settlement_records import Settlement
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from corgi.base.ids import LeaderEpoch, Offset, Slot, TopicId
-from corgi.core.state import blocks, index
-from corgi.core.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
-from corgi.core.state.index import Change, Entry, PartitionLog
+from corgi.core.state.partitions import blocks, index
+from corgi.core.state.partitions.blocks import BLOCK_BATCHES, ENTRY_BYTES
+from corgi.core.state.partitions.index import Change, Entry, PartitionLog
 from effort import cases
 
 

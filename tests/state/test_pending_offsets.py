@@ -11,9 +11,10 @@ from state_values import TOPIC, batch, data
 from transaction_commands import PID, begin, code, end
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
-from corgi.core.state import transactions
+from corgi.core.state.atomic import transactions
+from corgi.core.state.atomic.transaction_rules import StagedCheckpoint
 from corgi.core.state.commands import (
     CursorGuard,
     Owner,
@@ -22,8 +23,7 @@ from corgi.core.state.commands import (
     guard_cursor_at,
     guard_producer_at,
 )
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.core.state.transaction_rules import StagedCheckpoint
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 
 KEY = CursorKey("app", TOPIC, 0, 0)
 NATIVE = StagedCheckpoint(*KEY, 0, "", -1, 0)

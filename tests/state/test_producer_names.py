@@ -6,17 +6,17 @@ import pytest
 from state_values import GROUPS, Driver
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import EVENTS, GroupId
 from corgi.base.records import encode_batch
-from corgi.core.state import producer_names
 from corgi.core.state.commands import encode_feature_level, guard_producer_at
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.producer_names import encode_name, key_of
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.metadata import producer_names
+from corgi.core.state.metadata.producer_names import encode_name, key_of
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 
 class Names(Driver):

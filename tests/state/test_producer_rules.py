@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from state_values import Driver, batch
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.core.state.commands import encode_producers_expired
 
 GAP = (errors.OUT_OF_ORDER_SEQUENCE, -1)

@@ -8,13 +8,13 @@ from state_values import TOPIC, batch
 from transaction_commands import PID, begin
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.core.state.commands import encode_log_start, encode_partition_open
-from corgi.core.state.reclaim import Rewrite, SettledByAll, encode_reclaim
-from corgi.core.state.settled import PIECE, Settled, settle
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.partitions.reclaim import Rewrite, SettledByAll, encode_reclaim
+from corgi.core.state.queues.settled import PIECE, Settled, settle
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 
 
 class Partition(RestartingDriver):

@@ -13,32 +13,35 @@ from state_values import GROUPS, TOPIC, Driver, batch, data
 from transaction_commands import PID, begin, code, end
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.directory import Edit, Origin, Removal, RuleRecord, UserCopy, UserRecord
+from corgi.base.auth.directory import Edit, Origin, Removal, RuleRecord, UserCopy, UserRecord
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT_NAME, CHECKPOINTS, DELAY, META, TRANSACTIONS, Offset
-from corgi.base.job_state import RETRY, JobEntry, Retries
-from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.base.mirroring.job_state import RETRY, JobEntry, Retries
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry
 from corgi.base.records import encode_batch
-from corgi.core.state import directory, settled, settlement_records, timers, topics, transaction_records
-from corgi.core.state.catalog import Catalog, Update
+from corgi.core.state.atomic import transaction_records
+from corgi.core.state.atomic.transaction_rules import encode_transaction_open
 from corgi.core.state.commands import GuardKind, encode_feature_level, encode_partition_open, guard_timers_at
-from corgi.core.state.compaction import Compacted, apply_compacted, encode_compacted
-from corgi.core.state.copied_jobs import apply_copied_jobs, copied_set, encode_copied_jobs
-from corgi.core.state.cursors import inspect_checkpoint
+from corgi.core.state.consumers.cursors import inspect_checkpoint
+from corgi.core.state.delays import timers
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.mirrored import encode_mirrored
-from corgi.core.state.offloading import apply_offloaded, apply_ownership
+from corgi.core.state.metadata import directory, topics
+from corgi.core.state.metadata.catalog import Catalog, Update
+from corgi.core.state.metadata.settings import check_copy_change, check_mirror_change
+from corgi.core.state.metadata.topics import TopicRecord, encode_topic_record
+from corgi.core.state.mirroring.copied_jobs import apply_copied_jobs, copied_set, encode_copied_jobs
+from corgi.core.state.mirroring.mirrored import encode_mirrored
 from corgi.core.state.packed_table import BucketRun, PackedTable
+from corgi.core.state.partitions.compaction import Compacted, apply_compacted, encode_compacted
+from corgi.core.state.partitions.offloading import apply_offloaded, apply_ownership
+from corgi.core.state.partitions.spooled import apply_spooled
+from corgi.core.state.queues import settled, settlement_records
+from corgi.core.state.queues.trace_notes import read_history
 from corgi.core.state.rules import apply_atomic, apply_rule
-from corgi.core.state.settings import check_copy_change, check_mirror_change
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_sections import SectionKind
-from corgi.core.state.spooled import apply_spooled
-from corgi.core.state.topics import TopicRecord, encode_topic_record
-from corgi.core.state.trace_notes import read_history
-from corgi.core.state.transaction_rules import encode_transaction_open
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_sections import SectionKind
 from corgi.mirror.batches import empty_batch
 
 # Nothing, a reserved type code, the wrong type, a truncated array, and text that is not UTF-8.
@@ -296,8 +299,8 @@ RULES = tuple(RuleRecord("nobody", True, 3, 2, name, prefix=False) for name in "
     ],
 )
 def test_a_conflicting_copy_of_users_is_refused(copy: UserCopy, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.base.directory.USERS_MAX", 2)
-    monkeypatch.setattr("corgi.base.directory.SHARED_RULES_MAX", 1)
+    monkeypatch.setattr("corgi.base.auth.directory.USERS_MAX", 2)
+    monkeypatch.setattr("corgi.base.auth.directory.SHARED_RULES_MAX", 1)
     driver = new_driver(group=0)
     first = directory.Change(
         (Edit("add-user", "local", ("credential",), admin=True),), copy=UserCopy(PRIMARY, users=(UserRecord("copied"),))

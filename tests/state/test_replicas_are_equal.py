@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from random_commands import random_values
 from state_values import GROUPS
 
-from corgi.base.command import encode_command, encode_value
+from corgi.base.cluster.command import encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_origin
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine, Outcome

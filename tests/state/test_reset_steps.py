@@ -4,10 +4,9 @@ import pytest
 from state_values import GROUPS, TOPIC
 from transaction_commands import KEY, code, owned
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.broker.consumers.records import StoredReset, encode_record
-from corgi.core.state import settled_sets
 from corgi.core.state.commands import (
     CoordinatorTerm,
     Owner,
@@ -16,15 +15,16 @@ from corgi.core.state.commands import (
     encode_owner,
     encode_partition_close,
 )
-from corgi.core.state.consumer_groups import StoredGroup, reset_key
-from corgi.core.state.cursors import CheckpointRecord, encode_checkpoint, read_checkpoint
+from corgi.core.state.consumers.consumer_groups import StoredGroup, reset_key
+from corgi.core.state.consumers.cursors import CheckpointRecord, encode_checkpoint, read_checkpoint
+from corgi.core.state.consumers.reset_steps import ResetStep
 from corgi.core.state.data_records import data_record
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.reset_steps import ResetStep
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.queues import settled_sets
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from corgi.server.backup.old_clients import fence_old_clients
 
 SET = SettledKey(*KEY[:3])

@@ -12,8 +12,10 @@ from snapshot_support import joined, restore
 from state_values import TOPIC, Driver, batch, data
 from transaction_commands import KEY, PID, begin, checkpoint, code, end, owned
 
-from corgi.base.command import CommandKind, encode_value
+from corgi.base.cluster.command import CommandKind, encode_value
 from corgi.base.ids import CHECKPOINTS, GROUPS, TRANSACTIONS, Offset, Slot
+from corgi.core.state.atomic.transaction_records import encode_record
+from corgi.core.state.atomic.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
 from corgi.core.state.commands import (
     Owner,
     encode_log_start,
@@ -22,13 +24,11 @@ from corgi.core.state.commands import (
     encode_partition_open,
     encode_producers_expired,
 )
-from corgi.core.state.consumer_groups import encode_group
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.consumers.consumer_groups import encode_group
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.transaction_records import encode_record
-from corgi.core.state.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
+from corgi.core.state.snapshots.snapshot import Capture
 
 pytestmark = pytest.mark.long
 

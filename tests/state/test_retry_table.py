@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from corgi.core.state import retry_table
-from corgi.core.state.retry_table import NO_RETRIES, Try
+from corgi.core.state.queues import retry_table
+from corgi.core.state.queues.retry_table import NO_RETRIES, Try
 from effort import cases
 
 pytestmark = pytest.mark.long

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from corgi.core.state.session_table import CHANGES_MAX, updated_sessions
+from corgi.core.state.queues.session_table import CHANGES_MAX, updated_sessions
 
 
 @pytest.mark.parametrize("names", [5, 2 * CHANGES_MAX, 8 * CHANGES_MAX])

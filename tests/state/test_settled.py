@@ -7,18 +7,18 @@ import random
 import pytest
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_command, encode_data, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_data, encode_value
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, Slot, TopicId, make_origin
+from corgi.base.jobs.settlements import Cause
 from corgi.base.records import encode_batch
-from corgi.base.settlements import Cause
 from corgi.core.state.commands import encode_feature_level, encode_partition_open
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import FEW_RANGES, FULL, LEVEL_2_TRIES_MAX, PIECE, Settled, Try, settle
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.queues.settled import FEW_RANGES, FULL, LEVEL_2_TRIES_MAX, PIECE, Settled, Try, settle
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 pytestmark = pytest.mark.long
 
@@ -91,7 +91,7 @@ def test_invalid_settlement_is_refused(told: Settlement, code: str) -> None:
 
 def test_a_full_retry_table_rejects_a_settlement_only_at_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
     limit, end = LEVEL_2_TRIES_MAX, Offset(LEVEL_2_TRIES_MAX + 2)
-    monkeypatch.setattr("corgi.core.state.settled.TRIES_MAX", limit)
+    monkeypatch.setattr("corgi.core.state.queues.settled.TRIES_MAX", limit)
     full = settle(Settled(), Settlement(tries=tuple([(offset, 1, 1) for offset in range(limit)])), end)
     more = Settlement(done=((limit + 1, limit + 2),), tries=((0, 9, 2), (limit, 1, 1)))
     with pytest.raises(CorgiError, match="overloaded"):

@@ -7,15 +7,15 @@ from hypothesis import strategies as st
 from state_values import TOPIC, Driver, data
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import META
 from corgi.base.records import encode_batch, restamped
 from corgi.core.state.commands import encode_producers_expired
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
-from corgi.core.state.spooled import HOLES_MAX
+from corgi.core.state.partitions.spooled import HOLES_MAX
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 PRODUCER = 7
 

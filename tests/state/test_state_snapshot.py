@@ -12,15 +12,15 @@ from snapshot_support import joined, restore
 from state_values import GROUPS, Driver, batch, data
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
-from corgi.core.state.blocks import BLOCK_BATCHES
 from corgi.core.state.commands import encode_feature_level, encode_log_start
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_sections import SectionKind
+from corgi.core.state.partitions.blocks import BLOCK_BATCHES
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_sections import SectionKind
 
 pytestmark = pytest.mark.long
 

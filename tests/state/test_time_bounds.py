@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from corgi.core.state.time_bounds import TimeBounds
+from corgi.core.state.partitions.time_bounds import TimeBounds
 
 
 @given(st.lists(st.tuples(st.integers(1, 8), st.integers(0, 8), st.integers(0, 1)), max_size=12))

@@ -8,12 +8,12 @@ from state_values import TOPIC, batch, encode_log_time
 from transaction_commands import end
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
-from corgi.core.state.dedup import DedupEntry, DedupIds
-from corgi.core.state.retry_table import NO_RETRIES, Try, is_member
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.delays.dedup import DedupEntry, DedupIds
+from corgi.core.state.queues.retry_table import NO_RETRIES, Try, is_member
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.core.state.timeline import MARK_MS, MARKS_MAX, Timeline
 
 DAY_MS = 86_400_000

@@ -8,12 +8,12 @@ from state_values import TOPIC
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.origin_headers import named_timer_id
+from corgi.base.jobs.origin_headers import named_timer_id
 from corgi.base.records import encode_batch
-from corgi.core.state import timers as module
-from corgi.core.state.timer_history import Ended
-from corgi.core.state.timer_table import Timer
-from corgi.core.state.timers import ID_BYTES_MAX, Timers, encode_ended, encode_timer, timer_record
+from corgi.core.state.delays import timers as module
+from corgi.core.state.delays.timer_history import Ended
+from corgi.core.state.delays.timer_table import Timer
+from corgi.core.state.delays.timers import ID_BYTES_MAX, Timers, encode_ended, encode_timer, timer_record
 
 NOW_MS = 1_000
 _, VALUE, _, _ = timer_record(b"a", 9_000, TOPIC, 0, b"", 0)

@@ -12,8 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import Offset, TopicId
-from corgi.core.state import packed_table, timer_order, timer_table
-from corgi.core.state.timer_table import Timer, TimerTable, firing_key
+from corgi.core.state import packed_table
+from corgi.core.state.delays import timer_order, timer_table
+from corgi.core.state.delays.timer_table import Timer, TimerTable, firing_key
 
 pytestmark = pytest.mark.long
 

@@ -6,26 +6,26 @@ import msgspec
 import pytest
 
 from corgi.base import levels
-from corgi.base.batch import parse_header
-from corgi.base.command import ANY_WRITER, Buffer, CommandKind, encode_command, encode_data, encode_value
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import ANY_WRITER, Buffer, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import CLOCK_STEP_MS, LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 from corgi.base.records import encode_batch, encode_placeholder, read_batch
-from corgi.core.state import dedup
-from corgi.core.state import timers as module
 from corgi.core.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import DedupEntry
+from corgi.core.state.delays import dedup
+from corgi.core.state.delays import timers as module
+from corgi.core.state.delays.dedup import DedupEntry
+from corgi.core.state.delays.timer_table import Timer
+from corgi.core.state.delays.timers import encode_ended, encode_timer, message_of
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.legacy_log_time import set_time_back
 from corgi.core.state.machine import Machine
 from corgi.core.state.retry_horizon import TICK_MS, TICKS
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
-from corgi.core.state.snapshot_sections import SectionKind
-from corgi.core.state.timer_table import Timer
-from corgi.core.state.timers import encode_ended, encode_timer, message_of
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot_sections import SectionKind
 from whole_node import lines
 
 pytestmark = pytest.mark.long

@@ -2,10 +2,10 @@
 
 from corgi.base import levels
 from corgi.base.ids import DELAY
-from corgi.core.state.blocks import BLOCK_BATCHES
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.timer_sizes import SCAN_STEP
-from corgi.core.state.timers import Timers, encode_ended, encode_split, encode_timer
+from corgi.core.state.delays.timer_sizes import SCAN_STEP
+from corgi.core.state.delays.timers import Timers, encode_ended, encode_split, encode_timer
+from corgi.core.state.partitions.blocks import BLOCK_BATCHES
+from corgi.core.state.partitions.index import PartitionLog
 
 TOPIC = 100
 

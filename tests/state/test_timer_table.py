@@ -9,11 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import Offset, TopicId
-from corgi.core.state import packed_table, timer_history, timer_order
+from corgi.core.state import packed_table
+from corgi.core.state.delays import timer_history, timer_order
+from corgi.core.state.delays.timer_history import Ended, TimerHistory
+from corgi.core.state.delays.timer_parts import part_ids
+from corgi.core.state.delays.timer_table import FrozenTimers, Timer, TimerTable
 from corgi.core.state.packed_table import BUCKET_RECORDS
-from corgi.core.state.timer_history import Ended, TimerHistory
-from corgi.core.state.timer_parts import part_ids
-from corgi.core.state.timer_table import FrozenTimers, Timer, TimerTable
 
 IDS = st.sampled_from(
     [b"a", b"b", b"ab", b"ba", b"aa", b"\0" * 3, b"\0\0\0\x14", *[bytes([n, n, n + 1]) for n in range(9)]]

@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 from tools import sdk_settings
 
 from corgi.base import levels
-from corgi.base.batch import HEADER_BYTES
-from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX
+from corgi.base.batches.batch import HEADER_BYTES
+from corgi.base.cluster.replica_sets import REPLICAS_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.jobs.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX
 from corgi.base.limits import (
     BATCH_BYTES_DEFAULT,
     BATCH_BYTES_MAX,
@@ -22,11 +23,10 @@ from corgi.base.limits import (
     PARTITIONS_MAX,
     PRIORITIES_MAX,
 )
-from corgi.base.replica_sets import REPLICAS_MAX
-from corgi.base.topic_settings import DEFAULTS, TABLE, ParsedSettings
-from corgi.core.state import settings
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.topics import Topic
+from corgi.base.topics.topic_settings import DEFAULTS, TABLE, ParsedSettings
+from corgi.core.state.metadata import settings
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
 
 INT64_MAX = 2**63 - 1
 QUEUES = {"queues": "true"}

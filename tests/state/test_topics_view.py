@@ -11,19 +11,19 @@ from snapshot_support import joined, restore
 from state_values import GROUPS, Driver, batch
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import EVENTS, META, GroupId, Offset, TopicId
 from corgi.base.records import encode_batch
-from corgi.base.topic_names import check_topic_name
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_names import check_topic_name
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.core.state.commands import guard_topic_absent, guard_topic_at
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Outcome
+from corgi.core.state.metadata.settings import check_settings
+from corgi.core.state.metadata.topics import Topic, TopicRecord, Topics, encode_topic_record, family_anchor
 from corgi.core.state.rules import MALFORMED, UNSUPPORTED
-from corgi.core.state.settings import check_settings
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.topics import Topic, TopicRecord, Topics, encode_topic_record, family_anchor
+from corgi.core.state.snapshots.snapshot import Capture
 
 DATA = CommandKind.DATA
 

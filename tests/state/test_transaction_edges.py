@@ -9,16 +9,16 @@ from state_values import TOPIC, batch
 from transaction_commands import PID, begin, code, end
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
-from corgi.core.state import transaction_records, transaction_rules, transactions
+from corgi.core.state.atomic import transaction_records, transaction_rules, transactions
+from corgi.core.state.atomic.partition_transactions import Aborted, PartitionTransactions
+from corgi.core.state.atomic.transaction_records import NAME_BYTES_MAX, TransactionRecords, encode_record
+from corgi.core.state.atomic.transaction_rules import StagedCheckpoint, control_batch, encode_marker
 from corgi.core.state.commands import encode_partition_close, encode_producers_expired
-from corgi.core.state.cursors import CursorKey
-from corgi.core.state.partition_transactions import Aborted, PartitionTransactions
-from corgi.core.state.transaction_records import NAME_BYTES_MAX, TransactionRecords, encode_record
-from corgi.core.state.transaction_rules import StagedCheckpoint, control_batch, encode_marker
+from corgi.core.state.consumers.cursors import CursorKey
 
 
 def staged(partition: int = 0, group: str = "app") -> StagedCheckpoint:

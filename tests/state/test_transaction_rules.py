@@ -12,10 +12,17 @@ from state_values import TOPIC, Driver, batch, data
 from transaction_commands import KEY, PID, begin, checkpoint, code, end, owned
 
 from corgi.base import levels
-from corgi.base.batch import parse_header
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, Offset, TopicId
 from corgi.base.records import decode_batch
+from corgi.core.state.atomic.partition_transactions import Aborted
+from corgi.core.state.atomic.transaction_records import encode_record
+from corgi.core.state.atomic.transaction_rules import (
+    StagedCheckpoint,
+    control_batch,
+    encode_marker,
+)
 from corgi.core.state.commands import (
     Owner,
     encode_feature_level,
@@ -26,17 +33,10 @@ from corgi.core.state.commands import (
     guard_producer_at,
     guard_record_at,
 )
-from corgi.core.state.cursors import CheckpointRecord, encode_checkpoint
+from corgi.core.state.consumers.cursors import CheckpointRecord, encode_checkpoint
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.partition_transactions import Aborted
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.transaction_records import encode_record
-from corgi.core.state.transaction_rules import (
-    StagedCheckpoint,
-    control_batch,
-    encode_marker,
-)
+from corgi.core.state.snapshots.snapshot import Capture
 
 
 def end_unless_whole(driver: Driver, number: int, *, epoch: int = 0) -> str:

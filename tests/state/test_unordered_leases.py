@@ -5,11 +5,11 @@ from restarting_driver import RestartingDriver
 from state_values import TOPIC
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.records import encode_batch
-from corgi.core.state.retry_table import UNORDERED
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.queues.retry_table import UNORDERED
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 
 
 def settle(queue, **fields):

@@ -8,12 +8,12 @@ from state_values import TOPIC, batch, data
 from transaction_commands import code
 
 from corgi.base import levels
-from corgi.base.command import FENCE, FLAG_FENCED, CommandKind, encode_command
+from corgi.base.cluster.command import FENCE, FLAG_FENCED, CommandKind, encode_command
+from corgi.base.cluster.replica_sets import ReplicaSet, encode_change
 from corgi.base.ids import make_ballot
 from corgi.base.limits import APPLY_PER_TURN
-from corgi.base.replica_sets import ReplicaSet, encode_change
 from corgi.core.state.commands import FLAG_ATOMIC, encode_epoch, encode_log_start
-from corgi.core.state.dedup import SWEEP
+from corgi.core.state.delays.dedup import SWEEP
 
 BALLOT = make_ballot(2, 1)
 

@@ -8,16 +8,16 @@ from state_values import TOPIC
 from transaction_commands import begin, code, end
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.records import encode_batch, restamped
-from corgi.core.state import queue_transaction_snapshot, transaction_rules
+from corgi.core.state.atomic import queue_transaction_snapshot, transaction_rules
+from corgi.core.state.atomic.transaction_rules import Acknowledgement, encode_transaction_open
 from corgi.core.state.commands import encode_log_start, encode_partition_close
-from corgi.core.state.settled import PIECE
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_sections import SectionKind
-from corgi.core.state.transaction_rules import Acknowledgement, encode_transaction_open
+from corgi.core.state.queues.settled import PIECE
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_sections import SectionKind
 from effort import cases
 
 

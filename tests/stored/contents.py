@@ -14,6 +14,8 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from uuid import uuid4
 
 import pytest
@@ -384,11 +386,11 @@ async def _check_settlements(mq, prefix):
 
 async def _write_handover(mq, prefix):
     """Store a frozen topic, a promoted one, and a copy with early progress and a consumer group of its own."""
-    from corgi.base.job_state import JobEntry, Progress
-    from corgi.base.mirrors import MirrorEntry
     from corgi.base.records import encode_batch
     from corgi.mirror.target import Target, Write
 
+    package = "corgi.base.mirroring" if find_spec("corgi.base.mirroring") else "corgi.base"  # it is new in 0.12.0
+    job_state, mirrors = import_module(f"{package}.job_state"), import_module(f"{package}.mirrors")
     target, batch = Target(mq._shell), encode_batch([(None, b"copied", (), 1)])
     await mq.topics.create(f"{prefix}-frozen", partitions=1)
     await mq.publish(f"{prefix}-frozen", b"before")
@@ -398,8 +400,11 @@ async def _write_handover(mq, prefix):
     for name in (f"{prefix}-promoted", f"{prefix}-standby"):
         await target.create(name, 1, link | {"queues": "true", "keyless": "true"}, -1)
         copy = (await target.topics())[name]
-        assert await target.write([Write(copy.groups[0], MirrorEntry(copy.topic, 0, 0, len(batch)), batch)]) == [None]
-        early = JobEntry(copy.topic, 0, 0, 1, (Progress("selected", 0, 1, None),), results="missing")
+        entry = mirrors.MirrorEntry(copy.topic, 0, 0, len(batch))
+        assert await target.write([Write(copy.groups[0], entry, batch)]) == [None]
+        early = job_state.JobEntry(
+            copy.topic, 0, 0, 1, (job_state.Progress("selected", 0, 1, None),), results="missing"
+        )
         assert await target.write_jobs(copy.groups[0], [early]) == [None]
     await mq.groups.create("own", f"{prefix}-standby")
     await mq.queues.pause(f"{prefix}-standby", group="own")
@@ -562,7 +567,7 @@ async def _write_outside_state(mq, prefix):
 
 
 async def _check_outside_state(mq, prefix):
-    from corgi.base.part_names import dead_topic
+    from corgi.base.topics.part_names import dead_topic
 
     topic, subject = f"{prefix}-outside", f"oidc:corp:user:{_long_subject(prefix)}"
     dead = dead_topic(topic, f"{subject}.mail")

@@ -16,8 +16,8 @@ from certificate_support import HOUR, mount, secret
 from tls_world import CLUSTER, HOST
 
 import corgi
+from corgi.base.auth.node_names import default_name
 from corgi.base.errors import CorgiError
-from corgi.base.node_names import default_name
 from corgi.cli.main import main
 from corgi.client.transport.encryption import Encryption
 from corgi.gateway import serving

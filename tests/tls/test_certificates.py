@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from tls_world import CLUSTER, HOST, make_authority
 
+from corgi.base.auth.node_names import default_name
 from corgi.base.errors import CorgiError
-from corgi.base.node_names import default_name
 from corgi.cli.main import main
 from corgi.server.config import check
 from corgi.server.provisioning import parse_invitation

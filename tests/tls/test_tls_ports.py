@@ -15,7 +15,7 @@ from confluent_kafka import KafkaException, Producer
 from tls_world import HOST, first_error, make_authority, tls_cluster
 
 import corgi
-from corgi.base.address import parse_address
+from corgi.base.cluster.address import parse_address
 from corgi.base.limits import KIB, MIB
 from corgi.client.admin.health import check_health
 from corgi.server.metrics import MetricsServer

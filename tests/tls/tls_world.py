@@ -12,8 +12,8 @@ from typing import Any
 
 import corgi
 from corgi.base import levels
+from corgi.base.auth.node_names import default_name, invited_name
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.node_names import default_name, invited_name
 from corgi.client.corgi import Connecting
 from corgi.core.paxos.catalog import PEER_VERSION
 from corgi.core.paxos.node_messages import PeerHello

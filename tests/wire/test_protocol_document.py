@@ -9,13 +9,13 @@ import msgspec
 import pytest
 
 from corgi.base import limits
-from corgi.base.batch import HEADER, HEADER_BYTES, patched_prefix
+from corgi.base.batches.batch import HEADER, HEADER_BYTES, patched_prefix
+from corgi.base.cluster.impairments import Impairment
 from corgi.base.errors import BY_CODE
 from corgi.base.ids import NodeId, Offset, TopicId
-from corgi.base.impairments import Impairment
-from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
+from corgi.base.mirroring.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
 from corgi.base.records import decode_batch, encode_batch
-from corgi.base.topic_settings import PUBLIC
+from corgi.base.topics.topic_settings import PUBLIC
 from corgi.broker.messages import fetch
 from corgi.broker.service import bounds
 from corgi.core.delivery import limits as delivery_limits

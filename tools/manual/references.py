@@ -16,8 +16,8 @@ import corgi
 from corgi import integration
 from corgi.base import levels
 from corgi.base.errors import BY_CODE
-from corgi.base.formatting import format_bytes
-from corgi.base.topic_settings import PUBLIC
+from corgi.base.support.formatting import format_bytes
+from corgi.base.topics.topic_settings import PUBLIC
 from corgi.broker.kafka.topic_keys import CORGI_KEYS, FORMER_KEYS, KAFKA_KEYS, Applied, Treatment
 from corgi.broker.node.limit_table import LIMITS
 from corgi.cli.main import COMMANDS, build

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
-from corgi.base.quoting import shorten_arguments
+from corgi.base.support.quoting import shorten_arguments
 
 Code = Literal[
     "unknown-topic", "unknown-partition", "topic-exists", "invalid-topic-name", "invalid-argument",

@@ -2,7 +2,7 @@
 
 aiokafka's compiled codec does the byte-level work; this module adds compression, checksums and limits. A batch is
 decoded only after its checksum, counts and decompressed size are verified, so hostile input costs no more than the
-caller allows. Offsets in an encoded batch start at 0 and are patched on read (``base/batch.py``).
+caller allows. Offsets in an encoded batch start at 0 and are patched on read (``base/batches/batch.py``).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 lazy import crc32c
 
-from corgi.base.batch import (
+from corgi.base.batches.batch import (
     ATTRIBUTE_CODEC,
     ATTRIBUTE_LOG_APPEND_TIME,
     ATTRIBUTE_TRANSACTIONAL,
@@ -29,11 +29,11 @@ from corgi.base.batch import (
     BatchHeader,
     parse_header,
 )
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import CorruptRecordError, DecodedRecord, decoder, encoder
-from corgi.base.compression import codec_number, compress, decompress
+from corgi.base.batches.compiled_codec import CorruptRecordError, DecodedRecord, decoder, encoder
+from corgi.base.batches.compression import codec_number, compress, decompress
+from corgi.base.batches.header_names import with_valid_names
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.header_names import with_valid_names
 from corgi.base.limits import BATCH_BYTES_MAX
 
 Header = tuple[str, bytes | None]

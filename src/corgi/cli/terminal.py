@@ -7,7 +7,7 @@ import sys
 from typing import TextIO
 
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_bytes, format_duration, plural
+from corgi.base.support.formatting import format_bytes, format_duration, plural
 
 __all__ = [
     "discard_output", "format_bytes", "format_duration", "one_line", "plural", "print_error", "printable", "say",

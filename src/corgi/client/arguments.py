@@ -15,7 +15,7 @@ from typing import Any, Literal
 from corgi.base.errors import CorgiError
 from corgi.base.limits import HEADERS_MAX
 from corgi.base.records import TIMESTAMP_MAX, Header
-lazy from corgi.base.job_results import IDENTITY, without_identity
+lazy from corgi.base.jobs.job_results import IDENTITY, without_identity
 lazy from corgi.client.core.names import name_error
 lazy from corgi.client.core.options import ACKS
 lazy from corgi.client.core.subscriber import Start

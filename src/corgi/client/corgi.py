@@ -10,9 +10,9 @@ from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
+from corgi.base.cluster.incarnation import same_history
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import same_history
 from corgi.client.admin.groups import GroupDescription, Groups
 from corgi.client.admin.health import LINKS_S, check_health
 from corgi.client.admin.jobs import Jobs

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from corgi.base.job_headers import expiry_of, priority_of
+from corgi.base.jobs.job_headers import expiry_of, priority_of
 from corgi.base.records import Header
 from corgi.client.arguments import as_datetime
 

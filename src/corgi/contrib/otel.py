@@ -23,7 +23,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from corgi import App, Context, Corgi, CorgiError, Message, SubmittedJob
 from corgi._internal import handled_from, wrap_submits
-from corgi.base.job_results import GROUP_DEFAULT
+from corgi.base.jobs.job_results import GROUP_DEFAULT
 from corgi.integration import TraceHeaders, current_trace, follow_trace, trace_of
 
 H = TypeVar("H", bound=Callable[..., Any])

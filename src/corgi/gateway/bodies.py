@@ -15,7 +15,7 @@ from litestar.types import Scope
 
 from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
-from corgi.base.text import marked_encoding
+from corgi.base.support.text import marked_encoding
 from corgi.gateway.limits import BODY_BYTES_MAX, GZIP_MEMBERS_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from corgi import TLS
 from corgi._internal import check_url
-from corgi.base.address import LOOPBACK, is_loopback
+from corgi.base.cluster.address import LOOPBACK, is_loopback
 from corgi.base.errors import CorgiError
 from corgi.gateway.root_path import check_root_path
 

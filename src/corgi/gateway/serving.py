@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import uvicorn
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.gateway.app import create_app
 from corgi.gateway.console.rendering import compile_templates

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import crc32c
 
-from corgi.base.batch import (
+from corgi.base.batches.batch import (
     ATTRIBUTE_CODEC,
     ATTRIBUTE_CONTROL,
     ATTRIBUTE_LOG_APPEND_TIME,
@@ -25,11 +25,11 @@ from corgi.base.batch import (
     PREFIX,
     PREFIX_BYTES,
 )
-from corgi.base.command import Buffer
-from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
+from corgi.base.jobs.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.limits import MIB
-from corgi.base.mirrors import BATCHES_MAX, OFFSET_MAX
+from corgi.base.mirroring.mirrors import BATCHES_MAX, OFFSET_MAX
 from corgi.base.records import sign
 
 RUN_BYTES = 1 * MIB  # a run ends before the batch that would exceed this

@@ -7,9 +7,9 @@ from contextlib import AbstractAsyncContextManager
 
 import msgspec
 
-from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import plural
+from corgi.base.mirroring import handover, mirrors
+from corgi.base.support.formatting import plural
 from corgi.mirror.freezing import possible_writes
 from corgi.mirror.plan import Selection, relation
 from corgi.mirror.source import Place, Position, Source, SourceTopic

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 
-from corgi.base import errors, handover, mirrors
-from corgi.base.batch import HEADER_BYTES, parse_header
+from corgi.base import errors
+from corgi.base.batches.batch import HEADER_BYTES, parse_header
+from corgi.base.cluster.incarnation import UPGRADED
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, Offset, TopicId
-from corgi.base.incarnation import UPGRADED
-from corgi.base.mirrors import CopiedCursor
+from corgi.base.mirroring import handover, mirrors
+from corgi.base.mirroring.mirrors import CopiedCursor
 from corgi.client.admin.health import linked_nodes
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
 from corgi.client.admin.topics import COMPACTED, END, START

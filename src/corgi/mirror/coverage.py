@@ -17,10 +17,10 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from corgi.base import mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.mirrors import CopiedCursor, Finding, FindingState, MirrorEntry, MirrorOverview, MirrorReport
+from corgi.base.mirroring import mirrors
+from corgi.base.mirroring.mirrors import CopiedCursor, Finding, FindingState, MirrorEntry, MirrorOverview, MirrorReport
 from corgi.client.admin.topics import Topics
 from corgi.mirror.groups import GroupPass
 from corgi.mirror.pace import monotonic

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.mirrors import OFFSET_MAX, CopiedCursor, MirrorEntry
-from corgi.base.part_names import dead_topic, holds_letters, owners_of, tracked_group
+from corgi.base.mirroring.mirrors import OFFSET_MAX, CopiedCursor, MirrorEntry
+from corgi.base.topics.part_names import dead_topic, holds_letters, owners_of, tracked_group
 from corgi.mirror.groups import GroupPass
 from corgi.mirror.plan import Selection
 from corgi.mirror.source import Source

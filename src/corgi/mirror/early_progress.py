@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from corgi.base.formatting import format_duration
+from corgi.base.support.formatting import format_duration
 from corgi.mirror.source import Place
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo

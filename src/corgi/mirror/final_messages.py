@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import plural
+from corgi.base.support.formatting import plural
 from corgi.mirror.copier import Copier
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base.mirrors import Results
+from corgi.base.mirroring.mirrors import Results
 from corgi.mirror.denied_bookkeepers import copy_permitted, denial_note
 from corgi.mirror.groups import GroupPass, copy_offsets, removed_offsets
 from corgi.mirror.plan import Selection

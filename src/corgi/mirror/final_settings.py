@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base import mirrors
-from corgi.base.decoding import decode_or_none
-from corgi.base.topic_settings import LABEL, ParsedSettings
+from corgi.base.mirroring import mirrors
+from corgi.base.support.decoding import decode_or_none
+from corgi.base.topics.topic_settings import LABEL, ParsedSettings
 from corgi.broker.kafka.topic_config import setting_of
 from corgi.mirror.source import Settings
 

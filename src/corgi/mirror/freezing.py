@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
-from corgi.base import handover
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import plural
+from corgi.base.mirroring import handover
+from corgi.base.support.formatting import plural
 from corgi.mirror.pace import monotonic
 from corgi.mirror.source import Freezer, Place, Position, Source, SourceTopic
 from corgi.mirror.target import Target

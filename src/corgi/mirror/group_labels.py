@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from corgi.base import mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.mirroring import mirrors
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.mirror.plan import Selection
 from corgi.mirror.source import JobSource
 from corgi.mirror.target import Target

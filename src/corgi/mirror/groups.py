@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.base.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry, Results
+from corgi.base.mirroring.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry, Results
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.plan import Selection, relation
 from corgi.mirror.source import Place, Source

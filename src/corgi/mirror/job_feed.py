@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base import job_state
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
-from corgi.base.job_state import Change, JobEntry
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import Change, JobEntry
 from corgi.client.transport.requests import ask_for, ask_for_payload, error_in, retryable_error
 from corgi.client.transport.shell import Shell
 from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply, WriteJobState

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from math import inf
 
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
-from corgi.base.mirrors import Results
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
+from corgi.base.mirroring.mirrors import Results
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.source import SourceTopic
 from corgi.mirror.stand_ins import stand_ins

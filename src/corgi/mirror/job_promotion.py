@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from corgi.base import job_state
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_duration
 from corgi.base.ids import TopicId
-from corgi.base.job_state import Item, Reclaimed
-from corgi.base.mirrors import Results
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import Item, Reclaimed
+from corgi.base.mirroring.mirrors import Results
+from corgi.base.support.formatting import format_duration
 from corgi.mirror.group_labels import own_groups
 from corgi.mirror.job_access import Pair
 from corgi.mirror.job_feed import Numbered

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corgi.base import job_state, mirrors
-from corgi.base.job_state import Item
 from corgi.base.limits import MIB
+from corgi.base.mirroring import job_state, mirrors
+from corgi.base.mirroring.job_state import Item
 from corgi.mirror.job_partition import JobPartition
 
 REQUEST_BYTES = 1 * MIB  # unless one item has more

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from operator import attrgetter
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_state import Item, JobEntry
-from corgi.base.mirrors import Results
+from corgi.base.mirroring.job_state import Item, JobEntry
+from corgi.base.mirroring.mirrors import Results
 from corgi.mirror.job_partition import JobPartition
 from corgi.mirror.job_requests import in_requests
 from corgi.mirror.pace import monotonic

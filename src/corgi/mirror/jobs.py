@@ -23,15 +23,15 @@ from hashlib import blake2b
 from math import inf
 from typing import NamedTuple
 
-from corgi.base import job_state
 from corgi.base.errors import CorgiError
-from corgi.base.job_state import (
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import (
     CopiedSchedule,
     CopiedTimer,
     GroupControls,
     Item,
 )
-from corgi.base.mirrors import Results
+from corgi.base.mirroring.mirrors import Results
 from corgi.mirror.cuts import Cut, CutMessages, CutRequests
 from corgi.mirror.job_access import Pair, denied_topics, has_copied_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page

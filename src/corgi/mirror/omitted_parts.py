@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import holds_letters
-from corgi.base.queue_parts import TREATMENTS, ExistingParts, QueuePart, parts_of_topic
+from corgi.base.topics.part_names import holds_letters
+from corgi.base.topics.queue_parts import TREATMENTS, ExistingParts, QueuePart, parts_of_topic
 from corgi.client.admin.mirrors import MirroredTopic, mirrored_topics
 from corgi.mirror.plan import Selection
 from corgi.mirror.target import Target

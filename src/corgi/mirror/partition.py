@@ -11,7 +11,7 @@ from math import inf
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.mirrors import PROBLEM_CHARACTERS_MAX, MirrorEntry
+from corgi.base.mirroring.mirrors import PROBLEM_CHARACTERS_MAX, MirrorEntry
 from corgi.mirror.batches import Run, UncopyableError, empty_batch, prepare
 from corgi.mirror.source import Bounds, Fetched, Leader, Position, SourceTopic
 from corgi.mirror.target import Write

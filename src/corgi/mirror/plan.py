@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from corgi.base import mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.mirrors import EVERYTHING
-from corgi.base.part_names import holds_letters, is_bookkeeper, letter_stems, stems, tracked_group
-from corgi.base.queue_parts import TREATMENTS, PartRole, named_parts, parts_of_topic
-from corgi.base.topic_names import check_topic_name
-from corgi.core.state.settings import check_compatible, check_partition_count
+from corgi.base.mirroring import mirrors
+from corgi.base.mirroring.mirrors import EVERYTHING
+from corgi.base.topics.part_names import holds_letters, is_bookkeeper, letter_stems, stems, tracked_group
+from corgi.base.topics.queue_parts import TREATMENTS, PartRole, named_parts, parts_of_topic
+from corgi.base.topics.topic_names import check_topic_name
+from corgi.core.state.metadata.settings import check_compatible, check_partition_count
 from corgi.mirror.source import Settings, SourceTopic
 from corgi.wire.messages import TopicInfo
 

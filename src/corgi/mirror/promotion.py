@@ -27,11 +27,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_duration
 from corgi.base.ids import Offset
-from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
+from corgi.base.mirroring import handover, mirrors
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry, Results
+from corgi.base.support.formatting import format_duration
 from corgi.mirror.denied_settings import Changes, removal_of, without_denied, write_permitted
 from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
 from corgi.mirror.final_messages import FinalMessages, place_name

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_duration
+from corgi.base.support.formatting import format_duration
 from corgi.wire.mirror_messages import MirrorInfo
 
 CONTACT_MS = 15_000  # a mirror reports to each partition several times within this

@@ -18,8 +18,8 @@ import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
 from math import inf
 
-from corgi.base.part_names import holds_letters
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.part_names import holds_letters
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.mirror.denied_topics import read_apart_if_denied
 from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import plan_topic, relation

@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from math import inf
 
-from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.mirroring import handover, mirrors
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
 from corgi.mirror.denied_bookkeepers import copy_permitted, denial_note, tracks_letters

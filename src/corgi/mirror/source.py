@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import TopicId
-from corgi.base.mirrors import CopiedCursor
+from corgi.base.mirroring.mirrors import CopiedCursor
 from corgi.mirror.job_feed import JobFeed
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import HandoverInfo

@@ -10,11 +10,11 @@ from __future__ import annotations
 from contextlib import suppress
 from hashlib import blake2b
 
-from corgi.base import job_state
-from corgi.base.cron import next_time_ms
 from corgi.base.errors import CorgiError
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, Item
-from corgi.base.origin_headers import scheduled_batch
+from corgi.base.jobs.cron import next_time_ms
+from corgi.base.jobs.origin_headers import scheduled_batch
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, Item
 
 ID_BYTES = 16
 RUNS_MAX = 1_000  # of one schedule in one gap

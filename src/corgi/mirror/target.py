@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base import mirrors
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
-from corgi.base.job_state import JobEntry
 from corgi.base.limits import KIB, MIB
-from corgi.base.mirrors import MirrorEntry
+from corgi.base.mirroring import mirrors
+from corgi.base.mirroring.job_state import JobEntry
+from corgi.base.mirroring.mirrors import MirrorEntry
 from corgi.client.admin.mirrors import describe_handovers, describe_partitions
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

@@ -20,7 +20,7 @@ from corgi.base.records import Record, decode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.transport.shell import Shell
-from corgi.core.state.mirrored import place_batches
+from corgi.core.state.mirroring.mirrored import place_batches
 from corgi.mirror.batches import Run, UncopyableError, prepare
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import REPORT_S, Partition

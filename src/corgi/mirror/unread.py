@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base.batch import HEADER_BYTES, LENGTH_OVERHEAD, BatchHeader, parse_header
+from corgi.base.batches.batch import HEADER_BYTES, LENGTH_OVERHEAD, BatchHeader, parse_header
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
-from corgi.base.setting_values import UNLIMITED
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.setting_values import UNLIMITED
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.client.transport.requests import ask_for, ask_for_payload
 from corgi.client.transport.shell import Shell
 from corgi.mirror.target import Target

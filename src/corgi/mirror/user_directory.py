@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.base.directory import UserCopy
+from corgi.base.auth.directory import UserCopy
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Metadata, MetadataReply

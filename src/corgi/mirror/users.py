@@ -14,10 +14,10 @@ from math import inf
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
-from corgi.base import directory as limits
-from corgi.base import handover
-from corgi.base.directory import Followed, Origin, Removal, RuleRecord, UserCopy, UserRecord
+from corgi.base.auth import directory as limits
+from corgi.base.auth.directory import Followed, Origin, Removal, RuleRecord, UserCopy, UserRecord
 from corgi.base.errors import CorgiError
+from corgi.base.mirroring import handover
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.source import Source

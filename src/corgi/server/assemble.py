@@ -9,12 +9,12 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal
 
-from corgi.base.address import Address, is_wildcard
+from corgi.base.auth.node_names import default_name
+from corgi.base.cluster.address import Address, is_wildcard
+from corgi.base.cluster.incarnation import FoundingState, Start
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT, SEGMENT_BYTES
-from corgi.base.node_names import default_name
 from corgi.broker.kafka.context import KafkaOptions
 from corgi.broker.options import NodeOptions
 from corgi.core.paxos.founding import Founding

@@ -15,10 +15,12 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
+from corgi.base.auth.node_names import NAME_MAX
 from corgi.base.auth.providers import PROVIDERS_MAX, Provider
 from corgi.base.auth.security import Mode as Enforcement
 from corgi.base.auth.security import Security
+from corgi.base.batches.objects import LOCATION_PATTERN
+from corgi.base.cluster.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.limits import (
     GROUPS_MAX,
@@ -34,9 +36,7 @@ from corgi.base.limits import (
     SUSPICION_S,
     TAIL_BYTES_MAX,
 )
-from corgi.base.node_names import NAME_MAX
-from corgi.base.objects import LOCATION_PATTERN
-from corgi.base.text import text_of
+from corgi.base.support.text import text_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.server.config_keys import CLUSTER_ID_PATTERN, describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import inspect as types
 
 from corgi.base.auth.providers import NAME_PATTERN
-from corgi.base.objects import LOCATION_PATTERN
+from corgi.base.batches.objects import LOCATION_PATTERN
 from corgi.client.decoding import DECODER_LOCK
 
 CLUSTER_ID_PATTERN = "^([0-9a-f]{32})?$"

@@ -6,7 +6,7 @@ import json
 import secrets
 import textwrap
 
-from corgi.base.address import LOOPBACK, NATIVE_PORT
+from corgi.base.cluster.address import LOOPBACK, NATIVE_PORT
 from corgi.base.limits import GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT
 from corgi.server.config import UNSAFE_PHRASE, Member, ServerConfig
 from corgi.server.config_keys import describe_keys

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from corgi.base.address import LOOPBACK, Address, is_loopback, is_wildcard, parse_address
+from corgi.base.cluster.address import LOOPBACK, Address, is_loopback, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.server.local_node import LocalNode
 

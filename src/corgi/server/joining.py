@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
+from corgi.base.cluster.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.server.config import ServerConfig, check, gather

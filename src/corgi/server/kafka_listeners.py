@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from corgi.base.address import Address, is_wildcard, parse_address
+from corgi.base.cluster.address import Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 
 DEFAULT = "default"  # the name of an unnamed listener

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from corgi.base.address import Address, is_loopback
+from corgi.base.cluster.address import Address, is_loopback
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICION_S
 from corgi.client.corgi import Corgi, connect

@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from corgi.base.address import LOOPBACK, Address
+from corgi.base.cluster.address import LOOPBACK, Address
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.server.runtime import platform
 from corgi.server.runtime.folder import LOCK

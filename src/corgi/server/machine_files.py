@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from corgi.base.address import KAFKA_PORT, Address, is_loopback
+from corgi.base.cluster.address import KAFKA_PORT, Address, is_loopback
 from corgi.base.errors import CorgiError
 from corgi.server import systemd
 from corgi.server.layout import CA_FILE, CONFIG_FILE, CONFIG_FOLDER, METRICS_PORT, NODE_CERT, NODE_KEY, UNIT_FILE

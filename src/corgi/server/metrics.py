@@ -21,9 +21,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from corgi.base.address import Address
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.sasl import TOKEN_BYTES_MAX
-from corgi.base.certificate_times import CertificateTimes
+from corgi.base.cluster.address import Address
 from corgi.base.errors import Code, CorgiError
 from corgi.server.metric_catalog import METRICS
 from corgi.server.runtime.certificate_times import certificate_times

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Sequence
 from typing import Self
 
-from corgi.base.address import LOOPBACK
+from corgi.base.cluster.address import LOOPBACK
 from corgi.base.errors import CorgiError
 from corgi.server.runtime import platform
 

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, parse_address
+from corgi.base.cluster.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
 from corgi.client.transport.endpoint import TLS

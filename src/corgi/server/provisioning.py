@@ -11,10 +11,10 @@ from pathlib import Path
 
 import msgspec
 
-from corgi.base.address import NATIVE_PORT, Address, is_wildcard, parse_address
+from corgi.base.auth.node_names import default_name, invited_name
+from corgi.base.cluster.address import NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX, MIB
-from corgi.base.node_names import default_name, invited_name
 from corgi.server.cluster_folder import ADMIN, ClusterFolder
 from corgi.server.layout import CA_FILE, CONFIG_FILE, NODE_CERT, NODE_KEY, UNIT_FILE
 from corgi.server.machine_files import Site, founder_files, joiner_files, write_files

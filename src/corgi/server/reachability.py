@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.server.config import ServerConfig
 

@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
+from corgi.base.cluster.incarnation import FoundingState
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, NodeId
-from corgi.base.incarnation import FoundingState
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.core.paxos.founding import Founding
-from corgi.core.state.nodes import NodeRecord, View
+from corgi.core.state.metadata.nodes import NodeRecord, View
 from corgi.server.assemble import certificate_name, peer_addresses
 from corgi.server.backup.restore import restoring
 from corgi.server.backup.salvage import Salvage, SalvagedGroup

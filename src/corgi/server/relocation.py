@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from corgi.base.address import is_wildcard, parse_address
+from corgi.base.cluster.address import is_wildcard, parse_address
 from corgi.server.joining import own_member, remembered
 from corgi.server.runtime.durable import replace_file
 

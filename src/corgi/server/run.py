@@ -17,8 +17,8 @@ from functools import partial
 from itertools import chain
 from typing import Any, Protocol
 
+from corgi.base.cluster.incarnation import Incarnation
 from corgi.base.errors import CorgiError
-from corgi.base.incarnation import Incarnation
 from corgi.broker.node.node import Node
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.server import logs
@@ -324,7 +324,7 @@ def _event_log(driver: Driver) -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
-    from corgi.base.address import parse_address
+    from corgi.base.cluster.address import parse_address
     from corgi.server.job_samples import job_samples
     from corgi.server.metrics import MetricsServer
     from corgi.server.samples import samples

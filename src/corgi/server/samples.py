@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from corgi.base.impairments import Cause
+from corgi.base.cluster.impairments import Cause
 from corgi.broker.consumers.lags import lags
 from corgi.broker.node.internal_errors import set_aside
 from corgi.broker.node.limit_table import limit_uses

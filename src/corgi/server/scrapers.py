@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.providers import OutsideIdentity
 from corgi.base.auth.tokens import is_local
-from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.broker.access.authority import Authority
 from corgi.broker.access.denials import LOGIN, Denial

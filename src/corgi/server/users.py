@@ -25,10 +25,10 @@ from corgi.base.auth.access import (
     Rule,
 )
 from corgi.base.auth.credentials import MECHANISMS, PLAIN, Credential, new_credentials, parse_credential
+from corgi.base.auth.directory import UserRecord
 from corgi.base.auth.providers import Provider
 from corgi.base.auth.sasl import NAME_BYTES_MAX, OAUTHBEARER
 from corgi.base.auth.security import Mode, Security, User, check_user_name
-from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 from corgi.server.providers import check_providers
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import time
 
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.cron import next_time_ms
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import GroupId
+from corgi.base.jobs.cron import next_time_ms
 from corgi.broker.node.node import Node
 from corgi.broker.time.steady_clock import SteadyClock
 from corgi.core.state.data_records import data_record
-from corgi.core.state.schedules import Fired
+from corgi.core.state.delays.schedules import Fired
 from corgi.server.runtime.drive import Driver
 
 JUMP_MS_MAX = 40 * 86_400_000  # one value of a log records at most 49 days of elapsed time

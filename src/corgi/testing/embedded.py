@@ -15,8 +15,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from corgi.base.auth.credentials import new_credentials
+from corgi.base.auth.directory import UserRecord
 from corgi.base.auth.security import OPEN, Security
-from corgi.base.directory import UserRecord
 from corgi.base.ids import NodeId
 from corgi.base.ports import Clock
 from corgi.broker.options import NodeOptions

@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from math import inf
 
 from corgi.base.ids import Offset
-from corgi.base.part_names import batches_name
+from corgi.base.topics.part_names import batches_name
 from corgi.broker.node.node import Node
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.queues.dispatch.queue_state import _OFFSET_SHIFT, PARKED
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.client.app.declarations import GROUP
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settlement_records import SettledKey
 
 DUE_MS = 5  # a timer this close is awaited in real time, because the parts that keep it round differently
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_results import BATCH_JOBS_MAX, TOKEN_CHARACTERS
+from corgi.base.jobs.job_results import BATCH_JOBS_MAX, TOKEN_CHARACTERS
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import I64, check_partition, check_range

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.wire.catalog import REPLIES, REQUESTS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import TopicId
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.delay_bounds import DUE_MS_MAX
 from corgi.wire.messages import WireMessage, WireRequest

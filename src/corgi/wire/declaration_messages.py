@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from corgi.base.declarations import FINGERPRINT_BYTES, TYPE_HASH_BYTES_MAX, Declaration
 from corgi.base.ids import TopicId
-from corgi.base.queue_controls import check_change
+from corgi.base.jobs.declarations import FINGERPRINT_BYTES, TYPE_HASH_BYTES_MAX, Declaration
+from corgi.base.jobs.queue_controls import check_change
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import check_partition, check_range

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.wire.delay_bounds import DUE_MS_MAX
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.messages import WireMessage, WireRequest

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.origin_headers import without_key
+from corgi.base.jobs.origin_headers import without_key
 from corgi.wire.delay_bounds import DUE_MS_MAX, ID_BYTES_MAX, LISTED_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range

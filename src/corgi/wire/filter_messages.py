@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.filters import parse_filter
+from corgi.base.topics.filters import parse_filter
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_range, check_text

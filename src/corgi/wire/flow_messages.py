@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import ENTRIES_MAX, STEPS_MAX, Entry, EntryKind, Parent
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.base.jobs.flows import ENTRIES_MAX, STEPS_MAX, Entry, EntryKind, Parent
+from corgi.base.jobs.job_results import TOKEN_CHARACTERS
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.outcome_messages import AwaitJobs, JobQuery
 from corgi.wire.ranges import I64, check_batches, check_partition, check_range

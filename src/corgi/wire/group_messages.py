@@ -9,8 +9,8 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.jobs.trace_records import CommitDetail
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.trace_records import CommitDetail
 from corgi.wire.group_bounds import (
     ENTRIES_MAX,
     METADATA_CHARS_MAX,

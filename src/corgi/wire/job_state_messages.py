@@ -1,11 +1,11 @@
-"""The requests with which a mirror reads and writes job state (``base.job_state``). See the protocol reference."""
+"""The requests with which a mirror reads and writes job state (``base.mirroring.job_state``)."""
 
 from __future__ import annotations
 
 from typing import ClassVar
 
 from corgi.base.ids import TopicId
-from corgi.base.mirrors import ENTRIES_MAX
+from corgi.base.mirroring.mirrors import ENTRIES_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
 

@@ -11,12 +11,12 @@ from typing import ClassVar
 
 import msgspec
 
-from corgi.base.batch import HEADER_BYTES
+from corgi.base.batches.batch import HEADER_BYTES
+from corgi.base.cluster.impairments import Impairment
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
-from corgi.base.impairments import Impairment
 from corgi.base.limits import FRAME_BYTES_MAX, PARTITIONS_MAX
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 
 NATIVE_VERSION = 4

@@ -8,7 +8,14 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.mirrors import CURSORS_MAX, ENTRIES_MAX, REPORT_BYTES_MAX, CopiedCursor, MirrorEntry, MirrorReport
+from corgi.base.mirroring.mirrors import (
+    CURSORS_MAX,
+    ENTRIES_MAX,
+    REPORT_BYTES_MAX,
+    CopiedCursor,
+    MirrorEntry,
+    MirrorReport,
+)
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range, check_text
 

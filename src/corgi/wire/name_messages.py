@@ -6,7 +6,7 @@ from typing import ClassVar, Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_results import JOB_NAME_CHARACTERS_MAX, TOKEN_CHARACTERS
+from corgi.base.jobs.job_results import JOB_NAME_CHARACTERS_MAX, TOKEN_CHARACTERS
 from corgi.wire.delay_bounds import DUE_MS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.outcome_messages import JobQuery

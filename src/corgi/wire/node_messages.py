@@ -6,10 +6,10 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from corgi.base.cluster.replica_sets import REPLICAS_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import GROUPS_MAX, NODES_MAX
-from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.node_bounds import HOST_MAX, LISTENERS_MAX, VALID_MS_MAX
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_range, check_text

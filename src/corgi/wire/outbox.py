@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.limits import KIB
 
 JOIN_BYTES = 4 * KIB  # adjacent buffers below this size are joined, which is cheaper than separate iovec entries

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_results import TOKEN_CHARACTERS
-from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
+from corgi.base.jobs.job_results import TOKEN_CHARACTERS
+from corgi.base.jobs.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.lookup_messages import WAIT_MS_MAX

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from corgi.base.declarations import Declaration, Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.queue_controls import ControlChange, Controls, OwnLimitsChange, check_change, check_own_limits
-from corgi.base.retry_tracebacks import RetryTracebacks
-from corgi.base.settlements import Cause, Mode
+from corgi.base.jobs.declarations import Declaration, Origin
+from corgi.base.jobs.queue_controls import ControlChange, Controls, OwnLimitsChange, check_change, check_own_limits
+from corgi.base.jobs.retry_tracebacks import RetryTracebacks
+from corgi.base.jobs.settlements import Cause, Mode
 from corgi.wire.declaration_messages import check_declaration
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
@@ -159,7 +159,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
             release 0.4.0 have none, and settle only the messages that their ``holder`` still has.
         postponed: The offsets in ``again`` whose attempt does not count.
         cause: ``Cause.CONSUMER``, or ``Cause.PURGE`` for a request that has only ``done``. None: the request is in the
-            form of ``base/legacy_settlements``, which the SDKs of 0.9.0 and 0.10.0 may send.
+            form of ``base/jobs/legacy_settlements``, which the SDKs of 0.9.0 and 0.10.0 may send.
         tracebacks: (offset, traceback) for the dead letters of messages in ``dead``.
         mode: A ``Mode``; it needs ``cause``. With receipts, the request names the ``holder``, and ``attempts`` has an
             entry for each message.

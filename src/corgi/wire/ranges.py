@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from corgi.base.batch import HEADER_BYTES
+from corgi.base.batches.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.wire.group_bounds import NAME_CHARS_MAX

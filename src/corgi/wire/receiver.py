@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FRAME_BYTES_MAX, HEADER_BYTES_MAX, HELLO_BYTES_MAX, KIB
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.wire.frame import FRAME, FRAME_BYTES, LENGTH_BYTES, Frame
 
 SCRATCH_BYTES = 256 * KIB  # maximum size of one read

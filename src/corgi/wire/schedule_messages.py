@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from corgi.base.declarations import Origin
-from corgi.base.directory import Owner
+from corgi.base.auth.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.jobs.declarations import Origin
 from corgi.base.limits import KIB
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range

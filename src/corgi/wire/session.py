@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, OVERLOADED, TOPIC_FULL, CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.ports import Message
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame

@@ -6,8 +6,8 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_results import TOKEN_CHARACTERS
-from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
+from corgi.base.jobs.job_results import TOKEN_CHARACTERS
+from corgi.base.jobs.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import FOUND_MAX, TOKEN_BYTES_MAX

@@ -6,10 +6,10 @@ import re
 from enum import IntEnum
 from typing import ClassVar
 
+from corgi.base.batches.objects import FIRST_OBJECT, LOCATION_PATTERN
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.objects import FIRST_OBJECT, LOCATION_PATTERN
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import I64, check_range
 

@@ -8,7 +8,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.delay_bounds import DUE_MS_MAX
 from corgi.wire.messages import WireMessage, WireRequest

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base import trace_records as r
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import trace_records as r
 from corgi.wire.ranges import I64, U32, check_partition, check_range
 
 FOUND_MAX = 1_000  # messages in one search

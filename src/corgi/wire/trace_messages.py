@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
-from corgi.base.trace_records import FAILURES_MAX, CommitDetail, FailedAttempt
+from corgi.base.jobs.trace_records import FAILURES_MAX, CommitDetail, FailedAttempt
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range, check_text

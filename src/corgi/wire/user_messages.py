@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from corgi.base.directory import Edit, Followed, Removal, RuleRecord, TokenRecord, UserCopy, UserRecord
+from corgi.base.auth.directory import Edit, Followed, Removal, RuleRecord, TokenRecord, UserCopy, UserRecord
 from corgi.wire.messages import WireMessage, WireRequest
 
 SCRAM, TOKEN, CERTIFICATE = "SCRAM", "TOKEN", "EXTERNAL"  # login mechanisms

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, ATTRIBUTES_AT
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, ATTRIBUTES_AT
+from corgi.base.cluster.command import Buffer
 from corgi.wire.backup_messages import ResumeRestored
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.debounce_messages import SubmitDebounced

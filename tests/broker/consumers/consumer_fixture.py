@@ -6,7 +6,7 @@ from typing import Any
 
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import NodeId
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 from memory_cluster import Cluster

@@ -14,7 +14,7 @@ from corgi.broker.consumers.share_groups import ShareHeartbeat
 from corgi.broker.node.node import Node
 from corgi.broker.service.futures import Future
 from corgi.broker.service.waits import error_number_of, result_or
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 from memory_cluster import Cluster

@@ -21,7 +21,7 @@ from corgi.broker.consumers.protocol import (
     topics_wanted,
 )
 from corgi.broker.consumers.records import StoredClassic, decode_record
-from corgi.core.state import consumer_groups
+from corgi.core.state.consumers import consumer_groups
 from effort import cases
 
 SESSION_S, REBALANCE_S, DELAY_S = 10.0, 60.0, 0.25

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from corgi.base.batch import parse_header
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import PENDING_BYTES_MAX
@@ -18,7 +18,7 @@ from corgi.broker.consumers.classic.member import Join, Joined, Sync, Synced
 from corgi.broker.consumers.classic.transfers import GENERATION_BITS
 from corgi.broker.consumers.protocol import encode_assignment, encode_subscription
 from corgi.core.paxos.messages import Forward
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from coroutines import start, without_error

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import assign
@@ -19,7 +19,7 @@ from corgi.broker.consumers.coordinator import TURN_S
 from corgi.broker.consumers.expiry import CHECK_S
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Transfer
 from corgi.broker.consumers.records import StoredGroup
-from corgi.core.state.cursors import NEW, Cursor
+from corgi.core.state.consumers.cursors import NEW, Cursor
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from one_node import Client, OneNode, a_batch

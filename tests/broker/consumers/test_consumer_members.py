@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import NodeId, Offset
 from corgi.base.records import encode_batch

@@ -7,7 +7,7 @@ from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member, rounds
 from tests.broker.queues import share_cluster
 
 from corgi.base.errors import BY_NUMBER
-from corgi.base.filters import FILTER_LABEL
+from corgi.base.topics.filters import FILTER_LABEL
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.share_groups import ShareHeartbeat
 from corgi.broker.queues.shares.sessions import ACCEPT

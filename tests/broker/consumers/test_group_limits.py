@@ -18,9 +18,9 @@ from corgi.broker.consumers.protocol import encode_subscription, topics_prefix
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, decode_record, encode_members, encode_record
 from corgi.broker.kafka import errors as kafka_errors
 from corgi.broker.kafka.errors import Code
-from corgi.core.state import consumer_groups, cursors
-from corgi.core.state.coordinators import kept_in
-from corgi.core.state.cursors import NEW, Cursor, CursorKey, Cursors
+from corgi.core.state.consumers import consumer_groups, cursors
+from corgi.core.state.consumers.coordinators import kept_in
+from corgi.core.state.consumers.cursors import NEW, Cursor, CursorKey, Cursors
 from corgi.wire import group_messages as g
 from corgi.wire.group_bounds import TOPICS_MAX
 from fake_connection import Connection

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, SESSION_MS, ConsumerFixture, Member, even, rounds
 
-from corgi.core.state.cursors import Cursors
+from corgi.core.state.consumers.cursors import Cursors
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 

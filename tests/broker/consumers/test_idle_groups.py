@@ -12,8 +12,8 @@ from corgi.broker.consumers import expiry
 from corgi.broker.consumers.deletions import GroupDeletions
 from corgi.broker.service.futures import Future
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from corgi.server.backup.old_clients import fence_old_clients
 from corgi.wire import group_messages as g
 from corgi.wire.filter_messages import SetFilter
@@ -50,7 +50,7 @@ class IdleWorld(ManyGroups):
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> IdleWorld:
-    monkeypatch.setattr("corgi.core.state.cluster_settings.EXPIRY_MS_MIN", 1)
+    monkeypatch.setattr("corgi.core.state.metadata.cluster_settings.EXPIRY_MS_MIN", 1)
     monkeypatch.setattr(expiry, "CHECK_S", 0.1)
     return IdleWorld()
 
@@ -156,7 +156,7 @@ def test_idle_time_starts_again_after_a_restore(world: IdleWorld) -> None:
 
 
 def test_snapshot_has_the_times_of_use(world: IdleWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.core.state.snapshot.PIECE", 2)
+    monkeypatch.setattr("corgi.core.state.snapshots.snapshot.PIECE", 2)
     for name in "abcde":
         assert world.kafka_commit(name) == world.join(name) == ""
     for group in world.coordinator("a").groups:

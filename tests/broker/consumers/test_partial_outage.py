@@ -6,7 +6,7 @@ import pytest
 from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member, even, rounds
 
 from corgi.base.errors import BY_NUMBER
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire.node_messages import SetReplicas

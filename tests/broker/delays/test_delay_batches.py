@@ -1,6 +1,6 @@
 """Delayed messages that are published together share batches, and keep their keys, values, headers and timestamps."""
 
-from corgi.base.batch import parse_header
+from corgi.base.batches.batch import parse_header
 from corgi.base.ids import TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.delays.batches import Batches

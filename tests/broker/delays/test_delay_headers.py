@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from corgi.base import errors, levels
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header, encode_batch, read_batch, restamped
 from corgi.broker.service.delay_headers import TIMES_MAX, due_ms

@@ -8,10 +8,10 @@ import pytest
 
 from corgi.base import levels
 from corgi.base.errors import BY_CODE, OK
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, as_partition_id, is_named, named_timer_id, timer_name
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX, as_partition_id, is_named, named_timer_id, timer_name
 from corgi.base.records import encode_batch
 from corgi.broker.delays import timer_names
-from corgi.core.state.timer_keys import new_key
+from corgi.core.state.delays.timer_keys import new_key
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, ListTimers
 from corgi.wire.messages import CreateTopic

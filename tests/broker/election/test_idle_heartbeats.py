@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import NodeId
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_AFTER_S, IDLE_PAUSE_S, SUSPICION_S
 from corgi.core.paxos.node_messages import Heartbeat

@@ -15,9 +15,9 @@ from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.runs import DamagedRun, Run
 from corgi.broker.queues import listing
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import PIECE, Settled, ranges_of, settle
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import PIECE, Settled, ranges_of, settle
+from corgi.core.state.queues.settlement_records import Settlement
 
 
 class Built:

@@ -17,7 +17,7 @@ from corgi.broker.membership.move_plan import Facts, GroupFacts, Plan
 from corgi.broker.membership.placement import Requirement, place
 from corgi.client.admin import nodes as sdk
 from corgi.core.paxos.node_messages import GroupLoad
-from corgi.core.state.nodes import GroupPlacement
+from corgi.core.state.metadata.nodes import GroupPlacement
 from corgi.wire.node_messages import ClusterNode, GroupPlace, ListNodesReply
 from effort import cases
 

@@ -11,7 +11,7 @@ import pytest
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.move_plan import Facts, GroupFacts, Plan
 from corgi.client.admin.nodes import _plan
-from corgi.core.state.nodes import GroupPlacement
+from corgi.core.state.metadata.nodes import GroupPlacement
 from corgi.wire.messages import GroupStatus, StatusReply
 from corgi.wire.node_messages import GroupPlace, ListNodesReply, ReplicaMove
 

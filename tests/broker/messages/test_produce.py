@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.base import errors
-from corgi.base.command import COMMAND_HEADER, Command, CommandKind, decode_data
+from corgi.base.cluster.command import COMMAND_HEADER, Command, CommandKind, decode_data
 from corgi.base.ids import META, Origin, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import encode_batch

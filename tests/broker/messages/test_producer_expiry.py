@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
 from corgi.broker.messages import producer_expiry as forgetting

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.core.state.commands import encode_feature_level
 from corgi.wire import transaction_messages as t

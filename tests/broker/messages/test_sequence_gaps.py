@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.base.batch import BatchHeader, parse_header
+from corgi.base.batches.batch import BatchHeader, parse_header
 from corgi.base.errors import NO_QUORUM, OUT_OF_ORDER_SEQUENCE, UNSETTLED, CorgiError
 from corgi.base.records import encode_batch
 from corgi.broker.messages.sequence_breaks import REPEATS_MAX, SequenceBreaks

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 import corgi
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.node.requests import Hook
 from corgi.broker.service.fence import Unfenced

@@ -1,18 +1,17 @@
 """Each limit that fills up warns from 80 % on, refuses with the table's code, and has a working remedy."""
 
 import asyncio
-import importlib
-import pkgutil
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 from tests.broker.consumers.many_groups import ManyGroups
 
 import corgi
-from corgi.base.directory import Followed
+from corgi.base.auth.directory import Followed
 from corgi.base.ids import FIRST_USER_TOPIC
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.consumers.record_sizes import HEAD_BYTES
@@ -188,76 +187,81 @@ def ten(*constants):
 
 CASES = {
     "consumer-groups": Case(ten("broker.consumers.coordinator.GROUPS_MAX"), visit_group, delete_idle_groups),
-    "committed-offsets": Case(ten("core.state.cursors.CURSORS_MAX"), visit_group, delete_idle_groups),
+    "committed-offsets": Case(ten("core.state.consumers.cursors.CURSORS_MAX"), visit_group, delete_idle_groups),
     "members": Case(ten("broker.consumers.coordinator.MEMBERS_MAX"), add_member, stop_consumers),
     "group-record": Case(
-        {"core.state.consumer_groups.GROUP_BYTES_MAX": HEAD_BYTES + 1_500}, add_member, stop_consumers
+        {"core.state.consumers.consumer_groups.GROUP_BYTES_MAX": HEAD_BYTES + 1_500}, add_member, stop_consumers
     ),
     "subscriptions": Case({"broker.consumers.record_sizes.MEMBERS_BYTES_MAX": 1_500}, add_member, stop_consumers),
     "group-partitions": Case(ten("broker.consumers.coordinator.UNITS_MAX"), widen_subscription),
     "queue-groups": Case(
-        ten("core.state.settled_sets.SETS_MAX"),
+        ten("core.state.queues.settled_sets.SETS_MAX"),
         lambda mq, number: mq.groups.create(f"pod-{number}", "jobs"),
         delete_groups,
     ),
-    "queue-clients": Case(ten("core.state.settled.WORKERS_MAX"), add_worker_process, stop_consumers),
+    "queue-clients": Case(ten("core.state.queues.settled.WORKERS_MAX"), add_worker_process, stop_consumers),
     "retries": Case(
-        ten("core.state.settled.TRIES_MAX"), add_retry, lambda mq: mq.queues.purge_all("jobs", group="workers")
+        ten("core.state.queues.settled.TRIES_MAX"), add_retry, lambda mq: mq.queues.purge_all("jobs", group="workers")
     ),
     "paused-keys": Case(
-        ten("base.queue_controls.PAUSED_KEYS_MAX"),
+        ten("base.jobs.queue_controls.PAUSED_KEYS_MAX"),
         pause_key,
         lambda mq: asyncio.gather(*[mq.queues.resume("jobs", group="workers", key=key) for key in "012"]),
     ),
     "key-limits": Case(
-        ten("base.queue_controls.KEY_LIMITS_MAX"),
+        ten("base.jobs.queue_controls.KEY_LIMITS_MAX"),
         lambda mq, number: limit_key(mq, str(number), "1/s"),
         lambda mq: asyncio.gather(*[limit_key(mq, key, None) for key in "012"]),
     ),
     "resolved-ranges": Case(
-        {"base.letter_topics.BOOKKEEPER_SLICES_MAX": 1, "core.state.cursors.RANGES_MAX": TEN},
+        {"base.topics.letter_topics.BOOKKEEPER_SLICES_MAX": 1, "core.state.consumers.cursors.RANGES_MAX": TEN},
         resolve_one_between_two,
         lambda mq: mq.dead_letters("jobs", group="workers").drop(),
     ),
     "timers": Case(
-        ten("core.state.timers.TIMERS_MAX"), lambda mq, _: mq.publish("events", b"", delay="9d"), cancel_timers
+        ten("core.state.delays.timers.TIMERS_MAX"), lambda mq, _: mq.publish("events", b"", delay="9d"), cancel_timers
     ),
-    "schedules": Case(ten("core.state.schedules.SCHEDULES_MAX"), put_schedule, delete_schedules),
-    "schedule-bytes": Case({"core.state.schedules.SCHEDULE_BYTES_MAX": 2_000}, put_schedule, delete_schedules),
+    "schedules": Case(ten("core.state.delays.schedules.SCHEDULES_MAX"), put_schedule, delete_schedules),
+    "schedule-bytes": Case({"core.state.delays.schedules.SCHEDULE_BYTES_MAX": 2_000}, put_schedule, delete_schedules),
     "dedup-ids": Case(
-        ten("core.state.dedup.IDS_MAX"),
+        ten("core.state.delays.dedup.IDS_MAX"),
         lambda mq, number: mq.publish("events", b"", dedup_id=str(number), dedup_for="1m"),
         lambda _: asyncio.sleep(61),
     ),
-    "transactional-ids": Case(ten("core.state.transaction_records.IDS_KEPT"), use_name, expire_names),
-    "prepared-messages": Case(ten("core.state.transaction_records.RECORDS_MAX"), prepare, roll_back),
-    "prepared-bytes": Case({"core.state.transaction_records.BYTES_MAX": 3_000}, prepare, roll_back),
-    "users": Case(ten("base.directory.USERS_MAX"), lambda mq, number: mq.users.add(f"user-{number}"), remove_users),
+    "transactional-ids": Case(ten("core.state.atomic.transaction_records.IDS_KEPT"), use_name, expire_names),
+    "prepared-messages": Case(ten("core.state.atomic.transaction_records.RECORDS_MAX"), prepare, roll_back),
+    "prepared-bytes": Case({"core.state.atomic.transaction_records.BYTES_MAX": 3_000}, prepare, roll_back),
+    "users": Case(
+        ten("base.auth.directory.USERS_MAX"), lambda mq, number: mq.users.add(f"user-{number}"), remove_users
+    ),
     "access-rules": Case(
-        {"base.directory.RULES_MAX": 20},
+        {"base.auth.directory.RULES_MAX": 20},
         lambda mq, number: mq.users.add(f"user-{number}", groups=f"group-{number}"),
         remove_users,
     ),
-    "tokens": Case(ten("base.directory.TOKENS_MAX"), create_token, revoke_tokens),
-    "user-tokens": Case(ten("base.directory.USER_TOKENS_MAX"), create_token, revoke_tokens),
+    "tokens": Case(ten("base.auth.directory.TOKENS_MAX"), create_token, revoke_tokens),
+    "user-tokens": Case(ten("base.auth.directory.USER_TOKENS_MAX"), create_token, revoke_tokens),
     "labels": Case(
-        {"core.state.settings.LABELS_MAX": 20}, lambda mq, number: mq.topics.alter("events", **{f"label.{number}": "x"})
+        {"core.state.metadata.settings.LABELS_MAX": 20},
+        lambda mq, number: mq.topics.alter("events", **{f"label.{number}": "x"}),
     ),
     "filters": Case(
-        dict.fromkeys(("base.filters.FILTERS_MAX", "core.state.settings.FILTERS_MAX"), 20),
+        dict.fromkeys(("base.topics.filters.FILTERS_MAX", "core.state.metadata.settings.FILTERS_MAX"), 20),
         lambda mq, number: mq.groups.set_filter(f"group-{number}", "jobs", {"key": "a"}),
         remove_filters,
     ),
     "topic-ids": Case(
-        {"core.state.topics.TOPIC_ID_END": FIRST_USER_TOPIC + 25},
+        {"core.state.metadata.topics.TOPIC_ID_END": FIRST_USER_TOPIC + 25},
         lambda mq, number: mq.topics.create(f"topic-{number}", partitions=1),
     ),
-    "nodes": Case(dict.fromkeys(("base.limits.NODES_MAX", "core.state.nodes.NODES_MAX"), 5), join_node),
+    "nodes": Case(dict.fromkeys(("base.limits.NODES_MAX", "core.state.metadata.nodes.NODES_MAX"), 5), join_node),
     "node-ids": Case(
-        dict.fromkeys(("core.state.nodes.NODE_ID_MAX", "broker.membership.requests.NODE_ID_MAX"), 5), join_node
+        dict.fromkeys(("core.state.metadata.nodes.NODE_ID_MAX", "broker.membership.requests.NODE_ID_MAX"), 5), join_node
     ),
     "join-tokens": Case(
-        ten("core.state.nodes.INVITES_MAX"), lambda mq, _: mq.nodes.invite(valid="1m"), lambda _: asyncio.sleep(61)
+        ten("core.state.metadata.nodes.INVITES_MAX"),
+        lambda mq, _: mq.nodes.invite(valid="1m"),
+        lambda _: asyncio.sleep(61),
     ),
     "paxos-groups": Case(
         ten("base.limits.GROUPS_MAX", "broker.membership.requests.GROUPS_MAX"),
@@ -348,7 +352,7 @@ def test_share_sessions_are_counted(monkeypatch):
 
 
 def test_classic_group_warns_before_its_record_is_full(monkeypatch):
-    monkeypatch.setattr("corgi.core.state.consumer_groups.GROUP_BYTES_MAX", HEAD_BYTES + 8_000)
+    monkeypatch.setattr("corgi.core.state.consumers.consumer_groups.GROUP_BYTES_MAX", HEAD_BYTES + 8_000)
     world = ManyGroups()
     warned = []
     for number in range(ATTEMPTS):
@@ -362,8 +366,8 @@ def test_classic_group_warns_before_its_record_is_full(monkeypatch):
 
 
 def test_copied_rules_and_lost_objects_are_counted(monkeypatch):
-    monkeypatch.setattr("corgi.base.directory.SHARED_RULES_MAX", 1)
-    monkeypatch.setattr("corgi.core.state.store_ownership.LOST_MAX", 5)
+    monkeypatch.setattr("corgi.base.auth.directory.SHARED_RULES_MAX", 1)
+    monkeypatch.setattr("corgi.core.state.partitions.store_ownership.LOST_MAX", 5)
     node = ManyGroups().nodes[1]
     machine = node.groups[0].machine
     machine.directory = replace(machine.directory, followed={"primary": Followed(1, (object(),))})
@@ -399,10 +403,10 @@ PART_OF_A_ROW = "dedup.RESERVED_MAX store_ownership.LOST_MAX"
 
 def test_no_limit_of_the_replicated_state_is_missing():
     declared = set()
-    for module in pkgutil.iter_modules(state.__path__):
-        with open(importlib.import_module(f"corgi.core.state.{module.name}").__file__) as source:
-            names = re.findall(r"^(?!LEVEL_)([A-Z]\w*_MAX) =", source.read(), re.MULTILINE)
-        declared |= {f"{module.name}.{name}" for name in names}
-    in_table = {constant.removeprefix("core.state.") for case in CASES.values() for constant in case.constants}
+    for path in Path(state.__file__).parent.rglob("*.py"):
+        names = re.findall(r"^(?!LEVEL_)([A-Z]\w*_MAX) =", path.read_text(encoding="utf-8"), re.MULTILINE)
+        declared |= {f"{path.stem}.{name}" for name in names}
+    constants = [constant for case in CASES.values() for constant in case.constants]
+    in_table = {".".join(constant.split(".")[-2:]) for constant in constants if constant.startswith("core.state.")}
     others = " ".join((OF_ONE_ITEM, REPLACED_WHEN_FULL, LIFTED_WITHIN_HOURS, PART_OF_A_ROW)).split()
     assert declared - in_table == set(others)

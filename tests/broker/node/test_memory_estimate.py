@@ -8,7 +8,7 @@ import corgi
 from corgi.base.ids import LeaderEpoch, Offset
 from corgi.broker.key_index.memtable import SORT_AFTER_SCANS, Memtable
 from corgi.broker.node.memory_use import PRODUCER_NAME_BYTES, estimate, no_sizes
-from corgi.core.state.producer_names import key_of
+from corgi.core.state.metadata.producer_names import key_of
 
 
 def node_of(cluster):

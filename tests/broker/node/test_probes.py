@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corgi.base.cluster.stop_check import LAG_SLOTS_MAX
 from corgi.base.ids import NodeId
-from corgi.base.stop_check import LAG_SLOTS_MAX
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.client.admin.stop_check import StopCheck, check_stop
 from corgi.server.config import check

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corgi.base.command import encode_value
+from corgi.base.cluster.command import encode_value
 from corgi.base.ids import Ballot, NodeId, Slot, ballot_round, make_ballot
 from corgi.core.paxos.messages import Accept, Commit, Prepare
 from effort import cases

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.broker.paxos_groups.batching import BATCHES_MAX
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX
 from corgi.wire import messages as m

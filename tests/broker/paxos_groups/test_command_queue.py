@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, peek_command
+from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_data, peek_command
 from corgi.base.ids import Ballot, NodeId, Origin, TopicId, make_origin
 from corgi.base.limits import PENDING_BYTES_MAX
 from corgi.broker.paxos_groups.command_queue import CommandQueue

@@ -2,8 +2,8 @@
 
 import pytest
 
+from corgi.base.batches.objects import encode_object, object_slot
 from corgi.base.errors import CorgiError
-from corgi.base.objects import encode_object, object_slot
 from corgi.broker.paxos_groups.object_cache import (
     AHEAD_OBJECTS,
     BACKOFF_MAX_S,

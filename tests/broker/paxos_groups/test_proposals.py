@@ -7,8 +7,15 @@ from typing import Any
 import pytest
 
 from corgi.base import errors
-from corgi.base.batch import parse_header
-from corgi.base.command import COMMAND_HEADER_BYTES, CommandKind, encode_data, encode_value, iter_commands, peek_command
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import (
+    COMMAND_HEADER_BYTES,
+    CommandKind,
+    encode_data,
+    encode_value,
+    iter_commands,
+    peek_command,
+)
 from corgi.base.ids import DELAY, Ballot, GroupId, NodeId, Offset, TopicId, ballot_node, make_ballot, make_origin
 from corgi.base.limits import FORWARD_RETRY_S, SLOW_BYTES_S, VALUE_BYTES_MAX
 from corgi.base.records import encode_batch, encode_placeholder

@@ -5,13 +5,13 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from corgi.base.command import encode_value
+from corgi.base.cluster.command import encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Position, Slot, TopicId
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.broker.paxos_groups.values import Faulty, Values
 from corgi.core.log.slots import Run, no_checksums
-from corgi.core.state.index import Change, Dropped, PartitionLog
+from corgi.core.state.partitions.index import Change, Dropped, PartitionLog
 
 G = GroupId(0)
 S = Slot(1)

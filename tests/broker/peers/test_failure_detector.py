@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from corgi.base.cluster.impairments import Cause
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
-from corgi.base.impairments import Cause
 from corgi.base.limits import HEARTBEAT_S
 from corgi.broker.peers.failure_detector import FIRST_HEARTBEAT_S, INTERVALS_FORGIVEN, PATIENCE_MAX, FailureDetector
 from corgi.core.paxos.node_messages import Heartbeat, Lead

@@ -7,8 +7,8 @@ import pytest
 from msgspec import structs
 
 import corgi
+from corgi.base.cluster.impairments import Cause, Impairment
 from corgi.base.ids import NodeId
-from corgi.base.impairments import Cause, Impairment
 from corgi.broker.kafka.context import KafkaContext, KafkaOptions
 from corgi.broker.kafka.table import APIS
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons

@@ -2,11 +2,11 @@
 
 import pytest
 
+from corgi.base.cluster.gossip import Kind, Packet
+from corgi.base.cluster.memory import MemoryReading
 from corgi.base.errors import CorgiError
-from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import NodeId
 from corgi.base.limits import MIB
-from corgi.base.memory import MemoryReading
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.core.paxos.node_messages import Gossip, Heartbeat

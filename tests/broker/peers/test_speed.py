@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.base.impairments import Cause
+from corgi.base.cluster.impairments import Cause
 from corgi.base.limits import KIB, MIB
 from corgi.broker.peers.speed import LASTING_WINDOWS, Speedometer
 from corgi.core.paxos.node_messages import Speed

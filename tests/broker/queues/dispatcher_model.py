@@ -6,16 +6,16 @@ import random
 from collections import Counter
 
 from corgi.base.ids import Offset, TopicId
-from corgi.base.queue_controls import ControlChange, OwnLimitsChange, changed_controls, with_own_limits
+from corgi.base.jobs.queue_controls import ControlChange, OwnLimitsChange, changed_controls, with_own_limits
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.queues.dispatch.dispatcher import Dispatcher
 from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled, settle
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled, settle
+from corgi.core.state.queues.settlement_records import Settlement
 
 KEYS = (None, b"a", b"b", b"c")
 

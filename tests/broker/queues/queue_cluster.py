@@ -6,8 +6,8 @@ from typing import Any
 
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.records import encode_batch, read_batch
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages, StillWorking, Taken, Work
 from fake_connection import Connection

@@ -14,8 +14,8 @@ from corgi.broker.queues.shares.sessions import (
     SharePart,
     ShareRequest,
 )
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.wire.messages import CreateTopic, Produce
 from coroutines import start
 from fake_connection import Connection

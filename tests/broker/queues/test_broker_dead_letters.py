@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from tests.broker.queues.share_cluster import Member, ShareCluster
 
-from corgi.base import dead_letters as d
-from corgi.base import part_names
-from corgi.base.batch import HEADER_BYTES
+from corgi.base.batches.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import dead_letters as d
+from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, MIB
 from corgi.base.records import Record, encode_batch, sign
-from corgi.base.settlements import Cause
+from corgi.base.topics import part_names
 from corgi.broker.queues.settlement import dead_letters
 from corgi.broker.queues.shares.sessions import REJECT
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic

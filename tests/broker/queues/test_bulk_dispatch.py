@@ -24,9 +24,9 @@ from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled, ranges_of, settle
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled, ranges_of, settle
+from corgi.core.state.queues.settlement_records import Settlement
 from effort import cases
 
 SOURCE = str(Path(corgi.__file__).parent)

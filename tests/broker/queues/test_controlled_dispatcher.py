@@ -7,7 +7,7 @@ import random
 import pytest
 from dispatcher_model import Model
 
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.broker.queues.dispatch import rates, ready_queues
 from corgi.broker.queues.rate_shares import shares_of
 from effort import cases

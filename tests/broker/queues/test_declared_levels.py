@@ -5,9 +5,9 @@ from typing import Any
 from queue_cluster import TOPIC, QueueCluster
 
 from corgi.base import levels
-from corgi.base.declarations import Declaration
 from corgi.base.errors import BY_NUMBER
-from corgi.base.queue_controls import ControlChange, OwnLimitsChange
+from corgi.base.jobs.declarations import Declaration
+from corgi.base.jobs.queue_controls import ControlChange, OwnLimitsChange
 from corgi.wire.declaration_messages import Declare
 from corgi.wire.messages import DeleteTopic
 from corgi.wire.queue_messages import LimitKey

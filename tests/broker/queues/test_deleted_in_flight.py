@@ -6,7 +6,7 @@ import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.ids import Offset
-from corgi.base.job_headers import PRIORITY
+from corgi.base.jobs.job_headers import PRIORITY
 from corgi.base.records import encode_batch
 from corgi.wire.messages import DeleteRecords, Produce
 from corgi.wire.queue_messages import SettleMessages, StopWork, Taken, Work, WorkEnded

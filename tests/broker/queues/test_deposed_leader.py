@@ -6,7 +6,7 @@ import pytest
 from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base.errors import NOT_LEADER, TIMEOUT
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.wire.queue_messages import (
     ControlQueues,
     FindQueues,

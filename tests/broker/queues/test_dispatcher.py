@@ -14,9 +14,9 @@ from corgi.broker.queues.dispatch.dispatcher import RUN_MAX, Dispatcher
 from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.dispatch.scanner import KNOWN_MAX
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled, ranges_of, settle
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled, ranges_of, settle
+from corgi.core.state.queues.settlement_records import Settlement
 from effort import cases
 
 WALL_MS = 1_700_000_000_000

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 import corgi
-from corgi.base.filters import FILTER_LABEL, FILTERS_MAX
+from corgi.base.topics.filters import FILTER_LABEL, FILTERS_MAX
 from corgi.broker.queues.filtering import examiner
 from corgi.broker.queues.filtering.matching import Matcher
 from corgi.broker.queues.led_partitions import LedPartitions

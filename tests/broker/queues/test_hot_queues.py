@@ -9,7 +9,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.queues.top import KEPT, RECENT, WINDOW_S, Frequent, Heat
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 
 class Partition:

@@ -9,8 +9,8 @@ import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.errors import BY_CODE
-from corgi.base.job_headers import EXPIRES_AT, PRIORITY
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.job_headers import EXPIRES_AT, PRIORITY
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.base.records import encode_batch
 from corgi.broker.queues import timer_purge
 from corgi.wire.delay_messages import PublishLater

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 import pytest
 from share_cluster import TOPIC, Member, ShareCluster
 
-from corgi.base.incarnation import history_id
-from corgi.base.settlements import Verdict
+from corgi.base.cluster.incarnation import history_id
+from corgi.base.jobs.settlements import Verdict
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.queues.dispatch import timed_leases
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, TimedLeases, holder_number, member_number
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RELEASE, RENEW
 from corgi.broker.queues.transitions import TRANSITIONS, Fate, State, transition
-from corgi.core.state.retry_table import NO_RETRIES
+from corgi.core.state.queues.retry_table import NO_RETRIES
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import SettleMessages
 from effort import cases

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from corgi import broker
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 
 BROKER = Path(broker.__file__).parent
 ENDINGS = "queues/endings.py"

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
+from corgi.base.cluster.incarnation import history_id
 from corgi.base.errors import BY_NUMBER, CorgiError
-from corgi.base.incarnation import history_id
-from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.jobs.job_headers import EXPIRES_AT
+from corgi.base.jobs.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.base.levels import Level
-from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.base.records import encode_batch
 from corgi.broker.queues import polls
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.core.delivery.values import Values
-from corgi.core.state import settled
-from corgi.core.state.settings import check_level
+from corgi.core.state.metadata.settings import check_level
+from corgi.core.state.queues import settled
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteRecords, DeleteTopic, Produce
 from corgi.wire.poll_messages import EndPoll, Poll
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages

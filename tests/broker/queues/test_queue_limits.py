@@ -7,9 +7,9 @@ from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.queues.settlement import dead_letters, limits
-from corgi.core.state.settings import check_compatible
+from corgi.core.state.metadata.settings import check_compatible
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages

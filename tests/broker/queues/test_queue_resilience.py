@@ -6,8 +6,8 @@ import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base import errors, levels
-from corgi.base.batch import MAGIC
-from corgi.base.compiled_codec import encoder
+from corgi.base.batches.batch import MAGIC
+from corgi.base.batches.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.key_index.memory_files import MemoryFiles
@@ -15,7 +15,7 @@ from corgi.broker.queues.dispatch import ready_queues, scanner
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.queues.storage import queue_files, reading
 from corgi.broker.service.scopes import BACKOFF_MIN_S
-from corgi.core.state import settled
+from corgi.core.state.queues import settled
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.lookup_messages import LookUpKey
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
-from corgi.base.queue_controls import ControlChange, Controls, OwnLimits, OwnLimitsChange
+from corgi.base.jobs.queue_controls import ControlChange, Controls, OwnLimits, OwnLimitsChange
 from corgi.broker.key_index import memtable
 from corgi.core.state.fingerprint import fingerprint
 from corgi.wire.queue_messages import ControlQueues, LimitKey
@@ -55,7 +55,7 @@ def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monk
 
 def test_controls_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
-    monkeypatch.setattr("corgi.core.state.snapshot.PAUSED_KEYS", 3)
+    monkeypatch.setattr("corgi.core.state.snapshots.snapshot.PAUSED_KEYS", 3)
     world = QueueCluster()
     first = world.leader()
     behind, third = [member for member in world.members if member != first]

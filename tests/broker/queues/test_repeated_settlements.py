@@ -7,7 +7,7 @@ from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.errors import OK, UNSETTLED
 from corgi.base.ids import Offset
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 from corgi.wire.queue_messages import SettleMessages, Taken, WorkEnded
 
 pytestmark = pytest.mark.long

@@ -8,11 +8,11 @@ import pytest
 from dispatcher_model import Model
 
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.queues.dispatch import ready_queues
 from corgi.broker.queues.dispatch.dispatcher import Dispatcher
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.queues.settlement_records import Settlement
 
 
 class Unordered(Model):

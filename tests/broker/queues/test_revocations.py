@@ -6,7 +6,7 @@ import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.errors import TIMEOUT, UNSETTLED
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.broker.queues.revocations import ANSWER_S
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages, StillWorking, Work, WorkEnded

@@ -7,7 +7,7 @@ from share_cluster import GROUP, TOPIC, Member, ShareCluster
 
 from corgi.base import levels
 from corgi.base.ids import Offset, TopicId
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE, RENEW, REPEATS_MAX
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.wire.messages import DeleteRecords

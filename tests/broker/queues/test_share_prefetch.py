@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.share_cluster import GROUP, TOPIC, Member, ShareCluster
 
-from corgi.base.job_headers import EXPIRES_AT
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.job_headers import EXPIRES_AT
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.base.records import encode_batch
 from corgi.broker.queues.shares.sessions import ACCEPT
 from corgi.broker.service.group_settings import LOCK

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 
-from corgi.base import dead_letters as d
 from corgi.base import levels
+from corgi.base.jobs import dead_letters as d
 from corgi.base.records import encode_batch
 from corgi.broker.key_index import census
 from corgi.broker.queues.shares import acquisition as share_acquisition

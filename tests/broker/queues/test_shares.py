@@ -9,8 +9,8 @@ from tests.broker.queues.share_cluster import GROUP, TOPIC, Member, ShareCluster
 
 from corgi.base.errors import NOT_LEADER, OK, CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import EXPIRES_AT, PRIORITY
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.job_headers import EXPIRES_AT, PRIORITY
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.base.records import encode_batch
 from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.share import codes_of
@@ -25,7 +25,7 @@ from corgi.broker.queues.shares.sessions import (
     ShareRequest,
 )
 from corgi.broker.service.group_settings import LOCK
-from corgi.core.state import settled_sets
+from corgi.core.state.queues import settled_sets
 from corgi.wire.queue_messages import ControlQueues
 from fake_connection import Connection
 

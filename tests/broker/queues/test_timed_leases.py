@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 
+from corgi.base.cluster.incarnation import history_id
 from corgi.base.errors import BY_NUMBER
-from corgi.base.incarnation import history_id
-from corgi.base.queue_controls import ControlChange
+from corgi.base.jobs.queue_controls import ControlChange
 from corgi.broker.queues.settlement import leasing
-from corgi.core.state import settled
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.queues import settled
+from corgi.core.state.queues.settlement_records import Settlement
 from corgi.wire.queue_messages import ControlQueues, CountQueues, SettleMessages, StillWorking, StopWork, Taken, Work
 
 pytestmark = pytest.mark.long

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_command, encode_data, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_data, encode_value
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch
 from corgi.broker.key_index.service import KeyIndexes
@@ -30,7 +30,7 @@ from corgi.core.delivery.turns import Turn
 from corgi.core.state.commands import encode_feature_level, encode_partition_open
 from corgi.core.state.machine import Machine
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.wire.queue_messages import (
     SettleMessages,
     SettleMessagesReply,

@@ -8,7 +8,7 @@ from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
 from corgi.broker.paxos_groups.group import Group
 from corgi.core.paxos.node_messages import Heartbeat
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshots.snapshot import Capture
 from memory_cluster import Cluster, event
 
 pytestmark = pytest.mark.long
@@ -325,6 +325,6 @@ def test_a_group_resumes_when_its_silent_member_is_removed_after_the_loss_was_ac
     for node in (leader, other):
         made.start(node)
     assert not put(made, leader, b"stalled", 3.0)
-    monkeypatch.setattr("corgi.core.state.nodes.View.is_removed", lambda _view, node: node == gone)
+    monkeypatch.setattr("corgi.core.state.metadata.nodes.View.is_removed", lambda _view, node: node == gone)
     made.run(5.0)
     assert put(made, leader, b"after")

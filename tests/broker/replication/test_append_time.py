@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_LOG_APPEND_TIME, parse_header
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.batches.batch import ATTRIBUTE_LOG_APPEND_TIME, parse_header
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.service.fence import Unfenced

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import GroupId, Slot
 from corgi.broker.replication import apply_queue as applying
 from corgi.broker.replication.apply_queue import ApplyQueue

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.base.command import CommandKind, encode_value
+from corgi.base.cluster.command import CommandKind, encode_value
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S
 from corgi.core.paxos.messages import Accept

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corgi.base import levels
-from corgi.base.command import (
+from corgi.base.cluster.command import (
     FENCE,
     FLAG_FENCED,
     CommandKind,

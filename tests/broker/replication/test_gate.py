@@ -6,7 +6,7 @@ import pytest
 
 import corgi
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import EVENTS
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.node.probes import unready_reasons

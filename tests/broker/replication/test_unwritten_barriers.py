@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.service.fence import Unfenced
 from corgi.core.paxos.messages import (

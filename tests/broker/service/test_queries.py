@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, GroupId, NodeId
 from corgi.broker.consumers.queries import NAMES, NamesOf
@@ -16,7 +16,7 @@ from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.producer_ids import COUNTER_BITS, EPOCH_MS, NODE_BITS
 from corgi.broker.service.queries import ASKED_MAX, QueryResults
 from corgi.core.paxos.node_messages import Answer, Question
-from corgi.core.state.consumer_groups import encode_group
+from corgi.core.state.consumers.consumer_groups import encode_group
 from corgi.lab.sim.injected import InjectedError
 from corgi.wire import messages as m
 from fake_connection import Connection

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.broker.delays import release, scheduler
 from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.scopes import BACKOFF_MAX_S, NODE, RECOVERED_S, Kind, Scope, Subject

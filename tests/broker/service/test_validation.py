@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corgi.base import levels, records
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_CODE, PARTITION_NOT_OPEN
 from corgi.core.state.commands import encode_feature_level
 from one_node import OneNode, produce_of

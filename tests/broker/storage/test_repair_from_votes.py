@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_append, encode_command, encode_value
 from corgi.base.records import encode_batch
 from corgi.broker.paxos_groups.values import NOWHERE, Faulty
 from corgi.core.log.slots import NO_CHECKSUM

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corgi.base.command import CommandKind, encode_value
+from corgi.base.cluster.command import CommandKind, encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB

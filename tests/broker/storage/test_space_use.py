@@ -3,11 +3,11 @@
 import pytest
 
 import corgi
-from corgi.base import dead_letters
-from corgi.base.command import CommandKind, encode_append
-from corgi.base.full_topics import is_needed_to_shrink
-from corgi.base.job_headers import FOLLOW_UP
+from corgi.base.cluster.command import CommandKind, encode_append
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.job_headers import FOLLOW_UP
 from corgi.base.records import encode_batch
+from corgi.base.topics.full_topics import is_needed_to_shrink
 from corgi.broker.storage.space_use import SpaceUse, use_of
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 

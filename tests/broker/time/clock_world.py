@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import CLOCK_HOLD_S, RISE_AFTER_S
 from corgi.base.records import encode_batch

@@ -11,8 +11,8 @@ from tests.broker.queues.queue_cluster import TOPIC, Client, QueueCluster
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.records import encode_batch
 from corgi.broker.time.ticks import SLOW_TICK_S, TICK_S
-from corgi.core.state.cursors import read_checkpoint
-from corgi.core.state.settlement_records import read_settlement
+from corgi.core.state.consumers.cursors import read_checkpoint
+from corgi.core.state.queues.settlement_records import read_settlement
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import FindQueues, SettleMessages, StopWork, Work

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corgi.base.command import CommandKind, encode_value
+from corgi.base.cluster.command import CommandKind, encode_value
 from corgi.broker.paxos_groups.stopwatch import Stopwatch
 from waiting import eventually
 

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import astuple
 
 from corgi.base import errors
-from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_origin
 from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.scopes import Scopes

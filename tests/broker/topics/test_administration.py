@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.broker.topics.reconciler import COMMANDS_IN_FLIGHT, PARTITIONS_PER_TURN, RETRY_S
 from corgi.core.state.commands import PARTITIONS_PER_COMMAND, decode_partition_open, encode_partition_open

@@ -2,13 +2,13 @@
 
 import pytest
 
-from corgi.base.chunks import SPAN_MAX
+from corgi.base.batches.chunks import SPAN_MAX
 from corgi.base.ids import Slot, TopicId
 from corgi.broker.options import NodeOptions
 from corgi.broker.topics.chunk_plan import Progress, Run, next_run
-from corgi.core.state.chunking import ENTRIES_MAX
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.partition_transactions import PartitionTransactions
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
+from corgi.core.state.partitions.chunking import ENTRIES_MAX
+from corgi.core.state.partitions.index import PartitionLog
 
 OPTIONS = NodeOptions(1, bytes(16), bytes(16), 1, (1,))
 KIB, MIB = 2**10, 2**20

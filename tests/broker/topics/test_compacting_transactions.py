@@ -7,18 +7,18 @@ from random import Random
 import pytest
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch, sign
 from corgi.broker.topics import compaction
 from corgi.core.delivery.committed import gather_for_reader, readable_end
 from corgi.core.delivery.values import Values
-from corgi.core.state.compaction import Compacted, encode_compacted
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import Cleaned
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.partitions.compaction import Compacted, encode_compacted
+from corgi.core.state.partitions.index import Cleaned
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from effort import cases
 from transacted_partition import RETENTION_S, Partition
 

@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from corgi.base import errors
-from corgi.base.batch import parse_header
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Offset, Slot, TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node.node import Node
 from corgi.broker.storage.space_use import SpaceUse, use_of
 from corgi.broker.topics.compaction_plan import due
 from corgi.core.state.commands import encode_log_start
-from corgi.core.state.compaction import Compacted, NewestOffsets, encode_compacted
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import Cleaned, PartitionLog
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.compaction import Compacted, NewestOffsets, encode_compacted
+from corgi.core.state.partitions.index import Cleaned, PartitionLog
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
 from corgi.wire import messages as m

@@ -6,12 +6,13 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.base import handover, levels
-from corgi.base.job_state import JobEntry
+from corgi.base import levels
+from corgi.base.mirroring import handover
+from corgi.base.mirroring.job_state import JobEntry
 from corgi.base.records import encode_batch
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
 from corgi.client.transport.requests import ask_for, info_of
-from corgi.core.state.settings import check_level
+from corgi.core.state.metadata.settings import check_level
 from corgi.mirror.target import Target
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply

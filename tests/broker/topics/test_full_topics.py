@@ -13,7 +13,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.topic_sizes import QUERY_IDLE_S
 from corgi.client.transport.requests import ask, route_of
 from corgi.contrib.jobs.lifecycle import retry_headers
-from corgi.core.state.settings import check_level
+from corgi.core.state.metadata.settings import check_level
 from corgi.server.job_samples import job_samples
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import PublishLater

@@ -10,25 +10,25 @@ from typing import Any
 import pytest
 
 from corgi.base import errors, levels
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
-from corgi.base.command import CommandKind, encode_append, encode_data
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.cluster.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.records import decode_batch, encode_batch, restamped
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.topics.reclaim_pass import without_settled
+from corgi.core.state.atomic.transaction_rules import encode_marker, encode_transaction_open
 from corgi.core.state.commands import encode_log_start
 from corgi.core.state.fingerprint import fingerprint
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Machine
+from corgi.core.state.metadata.settings import check_compatible, check_level, check_settings
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.reclaim import Rewrite, encode_reclaim
-from corgi.core.state.settings import check_compatible, check_level, check_settings
-from corgi.core.state.settled import PIECE, ranges_of
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
-from corgi.core.state.transaction_rules import encode_marker, encode_transaction_open
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.reclaim import Rewrite, encode_reclaim
+from corgi.core.state.queues.settled import PIECE, ranges_of
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from corgi.wire.messages import AlterTopic, DeleteTopic
 from effort import cases
 from memory_cluster import Cluster

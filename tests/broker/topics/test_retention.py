@@ -8,7 +8,7 @@ from corgi.base.ids import CHECKPOINTS, EVENTS, META, LeaderEpoch, Offset, Slot,
 from corgi.base.records import encode_batch
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.topics.retention import Retention, due
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from one_node import OneNode, produce_of
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from corgi.base import levels
-from corgi.base.batch import LENGTH_OVERHEAD, PREFIX
-from corgi.base.chunks import ChunkBuilder, Provenance
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import LENGTH_OVERHEAD, PREFIX
+from corgi.base.batches.chunks import ChunkBuilder, Provenance
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Offset
-from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry
 from corgi.base.records import encode_batch
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.topics.retention import Retention
-from corgi.core.state.chunking import encode_chunked
 from corgi.core.state.commands import encode_log_start, encode_partition_open
-from corgi.core.state.mirrored import encode_mirrored
+from corgi.core.state.mirroring.mirrored import encode_mirrored
+from corgi.core.state.partitions.chunking import encode_chunked
 from corgi.mirror.batches import empty_batch
 from one_node import OneNode, produce_of
 

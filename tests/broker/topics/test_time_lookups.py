@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base import errors
-from corgi.base.batch import HEADER, parse_header
+from corgi.base.batches.batch import HEADER, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch, sign
 from corgi.broker.delays.batches import Batches
 from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import NEWEST, Found
-from corgi.core.state.time_bounds import TimeBounds
+from corgi.core.state.partitions.time_bounds import TimeBounds
 from corgi.wire import messages as m
 from one_node import Client
 from transacted_partition import Partition

@@ -9,15 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from traced_partition import TracedPartition
 
-from corgi.base import errors, offset_ranges
-from corgi.base.command import CommandKind
+from corgi.base import errors
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Offset
+from corgi.base.support import offset_ranges
 from corgi.broker.trace import index, search, service
 from corgi.broker.trace.index import Builder
-from corgi.core.state.cursors import CheckpointKey
-from corgi.core.state.settled import ranges_of
-from corgi.core.state.settlement_records import Settlement
-from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord
+from corgi.core.state.consumers.cursors import CheckpointKey
+from corgi.core.state.queues.settled import ranges_of
+from corgi.core.state.queues.settlement_records import Settlement
+from corgi.core.state.queues.trace_notes import DetailedCheckpoint, HistoryRecord
 from corgi.wire.trace_messages import FindMessages, TraceMessages
 
 pytestmark = pytest.mark.long

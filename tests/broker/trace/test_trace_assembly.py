@@ -5,15 +5,16 @@ from __future__ import annotations
 import pytest
 from traced_partition import TracedPartition
 
-from corgi.base import dead_letters, errors
-from corgi.base.command import CommandKind, encode_append
+from corgi.base import errors
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import Offset
-from corgi.base.murmur2 import slice_of
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.settlements import Cause
+from corgi.base.jobs.trace_records import DEAD, CommitDetail, FailedAttempt
 from corgi.base.records import encode_batch, restamped
-from corgi.base.settlements import Cause
-from corgi.base.trace_records import DEAD, CommitDetail, FailedAttempt
+from corgi.base.topics.murmur2 import slice_of
 from corgi.broker.trace import assembly, timeline
-from corgi.core.state.transaction_rules import encode_marker, encode_transaction_open
+from corgi.core.state.atomic.transaction_rules import encode_marker, encode_transaction_open
 from corgi.wire.trace_messages import RecordTrace, TraceMessages
 
 

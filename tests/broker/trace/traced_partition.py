@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.jobs.trace_records import CommitDetail
 from corgi.base.records import encode_batch
-from corgi.base.trace_records import CommitDetail
 from corgi.core.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, guard_producer_at
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.core.state.trace_notes import with_detail
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.queues.trace_notes import with_detail
 from corgi.wire.trace_messages import TraceInfo, TraceMessages
 from one_node import OneNode
 

@@ -3,8 +3,8 @@
 import pytest
 from users_support import Client, started, token
 
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.tokens import RECOVERY_PREFIX, digest_of
-from corgi.base.directory import Edit
 from corgi.broker.access.authority import Authority
 from corgi.broker.service.scopes import BACKOFF_MIN_S
 from corgi.lab.sim.injected import admit_injected

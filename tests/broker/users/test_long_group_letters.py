@@ -3,7 +3,7 @@
 import pytest
 from users_support import Client, started
 
-from corgi.base.part_names import GROUP_LABEL, dead_topic, retry_topic
+from corgi.base.topics.part_names import GROUP_LABEL, dead_topic, retry_topic
 from corgi.wire.messages import AlterTopic, CreateTopic, Metadata
 
 OWNER = "tenant:corp:user:f81d4fae-7dec-11d0-a765-00a0c91e6bf6"

@@ -9,26 +9,26 @@ import msgspec
 import pytest
 from users_support import Client, copies, started
 
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.roles import expand
 from corgi.base.auth.security import Security
-from corgi.base.batch import parse_header
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.dead_letters import UNVERIFIED, WRAPPED, unwrap
-from corgi.base.directory import Edit
+from corgi.base.batches.batch import parse_header
 from corgi.base.ids import AUDIT, NodeId, Offset, TopicId
+from corgi.base.jobs.dead_letters import UNVERIFIED, WRAPPED, unwrap
+from corgi.base.jobs.queue_controls import ControlChange
+from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.base.queue_controls import ControlChange
 from corgi.base.records import decode_batch, encode_batch, restamped
-from corgi.base.settlements import Cause
 from corgi.broker.access import letters
 from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.share import AcknowledgedPartition, AcknowledgedTopic, requested_partitions
 from corgi.broker.queues.rules import may_work
 from corgi.client.admin.limit_findings import limit_warnings
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q

@@ -3,9 +3,10 @@
 import pytest
 from users_support import Client, copies, started, token
 
-from corgi.base import directory, levels
+from corgi.base import levels
+from corgi.base.auth import directory
 from corgi.base.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, SCRAM_SHA_512, Derivation, credential_of
-from corgi.base.directory import Edit
+from corgi.base.auth.directory import Edit
 from corgi.broker.users import changes
 
 pytestmark = pytest.mark.long

@@ -3,11 +3,11 @@
 import pytest
 from users_support import REQUIRED, Client, started, token
 
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.credentials import ITERATIONS_MIN, SCRAM_SHA_256, Derivation, credential_of
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.scram_client import ScramClient
 from corgi.base.auth.security import Security
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.node.node import Node

@@ -9,23 +9,23 @@ from typing import Any
 import pytest
 from users_support import ADMIN, Client, copies, started, token
 
-from corgi.base import directory as limits
+from corgi.base.auth import directory as limits
 from corgi.base.auth.access import Access, Kind, Operation, Rule
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.auth.directory import EMPTY, Edit
 from corgi.base.auth.policy import Policy, record_of
 from corgi.base.auth.roles import expand
 from corgi.base.auth.security import Security, User
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import EMPTY, Edit
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
-from corgi.base.part_names import dead_topic
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.trace_records import FailedAttempt
+from corgi.base.topics.part_names import dead_topic
 from corgi.broker.access.attempts import FAILURE_S, FAILURES_FREE, Attempts
-from corgi.core.state.directory import Change, changed
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.metadata.directory import Change, changed
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 from corgi.server.config import check
 from corgi.wire import messages as m
 from corgi.wire import user_messages as u

@@ -5,12 +5,12 @@ from typing import Any
 
 from corgi.base import levels
 from corgi.base.auth.access import Kind
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.auth.directory import Directory, Edit, TokenRecord, UserRecord
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.roles import expand, own_names
 from corgi.base.auth.security import Security
 from corgi.base.auth.tokens import digest_of
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import Directory, Edit, TokenRecord, UserRecord
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId
 from corgi.client.transport.requests import error_in

@@ -12,9 +12,9 @@ from several_writes import (
 )
 
 import corgi
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.broker.replication.submitter import Submitter
-from corgi.core.state.schedules import Phase
+from corgi.core.state.delays.schedules import Phase
 from virtual_cluster import VirtualCluster
 
 RECOVERY_S = 2.5

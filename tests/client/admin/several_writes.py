@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corgi import CorgiError
-from corgi.base import handover
+from corgi.base.mirroring import handover
 from corgi.client.transport.requests import ask_for
 from corgi.wire.group_messages import Cursors, CursorsReply
 

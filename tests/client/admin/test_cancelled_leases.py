@@ -14,7 +14,7 @@ from corgi import Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
 from corgi.broker.queues.endings import Endings
 from corgi.client.transport.requests import route_of
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 from corgi.integration import PollTerms, poll_leases
 from waiting import PATIENCE_S, eventually
 

@@ -12,7 +12,7 @@ import corgi
 from corgi.base.ids import Offset
 from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.queues.steering import job_lists
-from corgi.core.state.retry_table import NO_RETRIES, Try
+from corgi.core.state.queues.retry_table import NO_RETRIES, Try
 
 pytestmark = pytest.mark.long
 

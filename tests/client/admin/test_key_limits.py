@@ -8,7 +8,7 @@ from steering_support import G, fail_over, topic_with
 
 import corgi
 from corgi import CorgiError, KeyLimits
-from corgi.base import queue_controls
+from corgi.base.jobs import queue_controls
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 JOBS = [(key, b"job") for key in ("premium", "noisy", "usual") for _ in range(8)]

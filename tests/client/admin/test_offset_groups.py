@@ -9,7 +9,7 @@ import pytest
 
 import corgi
 from corgi.client.arguments import OwnHeaders
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
@@ -121,7 +121,7 @@ async def test_retry_leaves_a_letter_from_before_level_8(mq, name, monkeypatch, 
     if settled_by == "filter":
         await mq.groups.set_filter("mail", name, {"type": "paid"})
     with monkeypatch.context() as patch:
-        patch.setattr("corgi.base.dead_letters.BY_OFFSET", "unmarked")
+        patch.setattr("corgi.base.jobs.dead_letters.BY_OFFSET", "unmarked")
         await by_offset(mq, name, "mail", rejects=True)
     if settled_by == "pause":
         await mq.groups.create("mail", name)

@@ -14,7 +14,7 @@ from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.service.futures import Future
 from corgi.client.admin import groups
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 from corgi.wire.group_messages import ResetGroup
 from fake_connection import Connection
 

@@ -29,7 +29,7 @@ from corgi.broker.kafka.apis import delete_share_group_offsets
 from corgi.broker.kafka.errors import Code
 from corgi.broker.service.futures import Future
 from corgi.core.state.data_records import data_record
-from corgi.core.state.schedules import Schedule
+from corgi.core.state.delays.schedules import Schedule
 
 
 @cache

@@ -10,7 +10,7 @@ from steering_support import G, Worker, fail_over, jobs_in, kinds_of, topic_with
 
 import corgi
 from corgi._internal import finish_running, keep_running
-from corgi.base import compression
+from corgi.base.batches import compression
 from corgi.broker.queues import endings
 from corgi.broker.queues.steering import bulk_cancellation
 from corgi.client.publish.timers import timer_parts

@@ -6,8 +6,8 @@ from typing import get_args
 import pytest
 
 import corgi
-from corgi.base.topic_kinds import KINDS, TopicKind
-from corgi.cli import topic as command
+from corgi.base.topics.topic_kinds import KINDS, TopicKind
+from corgi.cli.messages import topic as command
 
 
 def test_every_surface_offers_the_same_kinds():

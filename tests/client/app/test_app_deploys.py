@@ -7,7 +7,7 @@ import pytest
 from app_support import app_of, working
 
 import corgi
-from corgi.base.declarations import Origin
+from corgi.base.jobs.declarations import Origin
 from corgi.client.admin.queue_controls import GroupQueues, change_of
 from corgi.client.admin.schedules import Schedules
 from corgi.client.app.declarations import differences_of, override

@@ -8,8 +8,8 @@ import pytest
 from app_support import Invoice, Order, app_of, steps_of, until_state, working
 
 import corgi
-from corgi.base import flows
 from corgi.base.ids import GroupId
+from corgi.base.jobs import flows
 from corgi.broker.queues.flows.service import START_S
 from corgi.broker.queues.flows.steps_topics import StepsTopics
 from corgi.broker.service.waits import barrier

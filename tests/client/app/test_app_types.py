@@ -16,7 +16,7 @@ from pydantic.json_schema import SkipJsonSchema
 
 import corgi
 from corgi.base import levels
-from corgi.base.declarations import ARGUMENT_TYPE
+from corgi.base.jobs.declarations import ARGUMENT_TYPE
 from corgi.client.app import newer_jobs
 from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
 from corgi.client.app.signature import Signature

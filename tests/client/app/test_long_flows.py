@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from app_support import app_of, steps_of, until_state, working
 
 import corgi
-from corgi.base import flows
-from corgi.cli.app_patches import patches_of
+from corgi.base.jobs import flows
+from corgi.cli.jobs.app_patches import patches_of
 from corgi.contrib.sqlalchemy import StoredOutbox, stored_outbox_table
 from corgi.testing.plugin import corgi_embedded
 from results_support import error_of, failure_of

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import corgi
 from corgi.base import levels
-from corgi.base.flows import Entry, EntryKind, Parent
+from corgi.base.jobs.flows import Entry, EntryKind, Parent
 from corgi.base.records import encode_batch
 from corgi.broker.queues.flows import records
 from corgi.client.flows.replay import lingering

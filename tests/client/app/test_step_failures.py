@@ -8,7 +8,8 @@ import pytest
 from app_support import app_of, steps_of, until_state, working
 
 import corgi
-from corgi.base import flows, levels
+from corgi.base import levels
+from corgi.base.jobs import flows
 from corgi.client.flows.replay import journal_updates
 from results_support import failure_of
 

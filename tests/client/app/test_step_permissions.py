@@ -7,7 +7,7 @@ import pytest
 from app_support import working
 
 import corgi
-from corgi.base.flows import Entry, EntryKind, Parent
+from corgi.base.jobs.flows import Entry, EntryKind, Parent
 from corgi.base.records import encode_batch
 from corgi.client.results.ids import parse_id
 from corgi.client.transport.requests import ask_for, route_of

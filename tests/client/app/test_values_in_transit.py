@@ -11,8 +11,8 @@ from app_support import Order, app_of, until_state, working
 from pydantic import BaseModel, SecretStr
 
 import corgi
-from corgi.base.flows import Entry, EntryKind
-from corgi.base.job_results import SUPPLEMENT
+from corgi.base.jobs.flows import Entry, EntryKind
+from corgi.base.jobs.job_results import SUPPLEMENT
 from corgi.broker.queues.flows.records import Notice
 from corgi.contrib.sqlalchemy import StoredOutbox
 from outbox_support import TABLE

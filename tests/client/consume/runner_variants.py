@@ -12,8 +12,8 @@ from typing import Any
 import sqlalchemy as sa
 
 import corgi
-from corgi.base.part_names import dead_topic
-from corgi.base.partitioners import partition_of
+from corgi.base.topics.part_names import dead_topic
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.consume.store import HandlerFailedError, LocalUnit
 from corgi.contrib.sqlalchemy import Database
 from waiting import eventually

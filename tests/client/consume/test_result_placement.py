@@ -10,7 +10,7 @@ import corgi
 from corgi import CorgiError, Message
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.transport.requests import ask_for, route_of
-from corgi.core.state.topics import Topics
+from corgi.core.state.metadata.topics import Topics
 from corgi.wire.messages import CreateTopic, TopicReply
 from corgi.wire.transaction_messages import Acknowledgement
 from queue_transaction_support import (

@@ -19,7 +19,7 @@ from tests.client.consume.runner_variants import ALL_VARIANTS, BROKER_VARIANTS, 
 import corgi
 from corgi import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.base.part_names import dead_topic
+from corgi.base.topics.part_names import dead_topic
 from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.handlers import threads
 from corgi.client.trace_context import current_trace

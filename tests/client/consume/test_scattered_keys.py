@@ -6,7 +6,7 @@ import pytest
 
 from corgi import CorgiError
 from corgi.base import levels
-from corgi.base.partitioners import partition_of
+from corgi.base.topics.partitioners import partition_of
 from corgi.broker.topics import administration
 
 pytestmark = pytest.mark.long

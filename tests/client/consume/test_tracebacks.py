@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import corgi
-from corgi.base import dead_letters, part_names
-from corgi.base.dead_letters import TRACEBACK_BYTES_MAX, Origin, bounded_traceback
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.dead_letters import TRACEBACK_BYTES_MAX, Origin, bounded_traceback
+from corgi.base.topics import part_names
 from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.tracebacks import traceback_in
 from waiting import eventually

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.client.model_cluster import NOTHING, ModelCluster
 
-from corgi.base.incarnation import history_id
+from corgi.base.cluster.incarnation import history_id
 from corgi.wire import messages as m
 
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from tests.client.model_cluster import TOPIC, ModelCluster, Request
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.membership import CUT_S, MemberOptions, Membership
 from corgi.client.core.options import LIMIT_WAIT_S
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply, Unit

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import corgi
-from corgi.base import partitioners
-from corgi.base.murmur2 import murmur2
-from corgi.base.partitioners import DEFAULT, KeyedPartitions, partition_of
+from corgi.base.topics import partitioners
+from corgi.base.topics.murmur2 import murmur2
+from corgi.base.topics.partitioners import DEFAULT, KeyedPartitions, partition_of
 from corgi.client.core.slices import KeyedSlices
 
 
@@ -98,6 +98,6 @@ def test_no_other_module_places_keys_by_murmur2() -> None:
     root = Path(corgi.__file__).parent
     texts = {str(path.relative_to(root)): path.read_text(encoding="utf-8") for path in root.rglob("*.py")}
     hashing = {name for name, text in texts.items() if re.search(r"\bmurmur2\(", text)}
-    assert hashing == {"base/murmur2.py", "base/partitioners.py", "contrib/stored_outbox/rows.py"}
+    assert hashing == {"base/topics/murmur2.py", "base/topics/partitioners.py", "contrib/stored_outbox/rows.py"}
     assuming = re.compile(r'(partition_of|KeyedPartitions)\(.*(DEFAULT|"murmur2")')
     assert {name.partition("/")[0] for name, text in texts.items() if assuming.search(text)} <= {"lab"}

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from tests.client.model_cluster import ModelCluster
 
-from corgi.base.batch import parse_header
+from corgi.base.batches.batch import parse_header
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.client.core.batch import EPOCH_MAX, Identity

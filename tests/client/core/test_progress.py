@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.murmur2 import slice_of
-from corgi.base.partitioners import partition_of
+from corgi.base.topics.murmur2 import slice_of
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.core.lanes import Lanes
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.slices import KeyedSlices

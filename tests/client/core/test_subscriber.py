@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from tests.client.model_cluster import NOTHING, TOPIC, ModelCluster, Request
 
-from corgi.base.batch import patched_prefix
+from corgi.base.batches.batch import patched_prefix
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.options import LIMIT_WAIT_S, ClientOptions
 from corgi.client.core.subscriber import Start, Subscription
-from corgi.core.state.compaction import NewestOffsets, survivors
+from corgi.core.state.partitions.compaction import NewestOffsets, survivors
 from corgi.wire import messages as m
 
 

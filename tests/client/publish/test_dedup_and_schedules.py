@@ -12,7 +12,7 @@ import pytest
 import corgi
 from corgi.client.core.client import Client
 from corgi.client.transport.requests import ask, ask_for
-from corgi.core.state import dedup, schedules
+from corgi.core.state.delays import dedup, schedules
 from corgi.wire.delay_messages import CancelTimerReply
 
 

@@ -9,11 +9,11 @@ import pytest
 
 from corgi import CorgiError
 from corgi.base import levels
-from corgi.base.job_headers import FOLLOW_UP
+from corgi.base.jobs.job_headers import FOLLOW_UP
 from corgi.broker.delays import deduplication, requests
 from corgi.client.publish.gathering import ALONE_MAX, Gatherer
 from corgi.client.publish.once import Once, publish_in_order
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 from corgi.wire.dedup_messages import PublishEach, PublishEachLater, PublishOnce
 from corgi.wire.delay_messages import PublishLater
 

@@ -6,7 +6,7 @@ import pytest
 
 import corgi
 from corgi.base import levels
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.broker.delays import requests
 
 pytestmark = pytest.mark.long

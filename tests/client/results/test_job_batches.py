@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 import corgi
-from corgi.base.job_results import Ending
+from corgi.base.jobs.job_results import Ending
 from corgi.client.arguments import OwnHeaders
 from corgi.client.consume.delivered import blocking_copy
 from corgi.client.consume.handlers import batch_callbacks

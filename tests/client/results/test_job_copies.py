@@ -10,7 +10,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 import corgi
 from backup.backup_support import RestoredCluster
-from corgi.base import job_results
+from corgi.base.jobs import job_results
 from corgi.broker.queues.outcomes import reports
 from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker

@@ -7,7 +7,7 @@ import pytest
 from ending_steps import ENDINGS, acknowledge, cancel, cancel_itself, delete, purge, reject, trim
 
 import corgi
-from corgi.base.job_results import Ending
+from corgi.base.jobs.job_results import Ending
 from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.service.job_reader import JobReader

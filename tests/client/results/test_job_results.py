@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import corgi
-from corgi.base.job_results import RESULT_BYTES_MAX
+from corgi.base.jobs.job_results import RESULT_BYTES_MAX
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, working
 from suites.known_issues import expect
 

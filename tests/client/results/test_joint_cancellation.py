@@ -10,7 +10,7 @@ from corgi.base import levels
 from corgi.broker.queues.endings import Endings
 from corgi.client.results.job import SubmittedJob
 from corgi.client.transport.requests import ask_for, route_of
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]

@@ -8,7 +8,7 @@ import pytest
 
 from corgi._internal import finish_with_result
 from corgi.base.errors import CorgiError
-from corgi.base.settlements import Cause, Mode
+from corgi.base.jobs.settlements import Cause, Mode
 from corgi.client.consume.leases.receipts import parse_receipt
 from corgi.wire.queue_messages import SettleMessages
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored

@@ -10,7 +10,7 @@ from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.topics import retention
 from corgi.broker.trace.submitted_jobs import JobHistory
-from corgi.core.state import ending_ranges
+from corgi.core.state.queues import ending_ranges
 from corgi.lab.sim.checks import log_starts
 from results_support import GROUP, TOPIC, connected, stored
 

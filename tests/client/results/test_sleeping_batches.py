@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import corgi
-from corgi.base import awaited_jobs
-from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, encode_awaited
+from corgi.base.jobs import awaited_jobs
+from corgi.base.jobs.awaited_jobs import BLOCK, awaited_key, decode_awaited, encode_awaited
 from corgi.broker.queues.job_counts import JobCensus
 from corgi.broker.queues.outcomes import wake_ups
 from corgi.broker.trace.submitted_jobs import Ending
@@ -17,7 +17,7 @@ from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
 from corgi.client.results import batch_states
 from corgi.client.results.watch import ask_about
 from corgi.client.transport.requests import route_of
-from corgi.core.state.settled import PIECE, Settled, with_ranges
+from corgi.core.state.queues.settled import PIECE, Settled, with_ranges
 from results_support import GROUP, TOPIC, connected, upper, working
 
 pytestmark = pytest.mark.long

@@ -9,7 +9,7 @@ import corgi
 from corgi.base import levels
 from corgi.broker.node.limit_table import limit_uses
 from corgi.client.results import submitting
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
 
 pytestmark = pytest.mark.long

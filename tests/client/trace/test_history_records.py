@@ -9,7 +9,8 @@ from msgspec.inspect import IntType, StrType, TupleType, VarTupleType, type_info
 from corgi import Message
 from corgi.base.records import decode_batch
 from corgi.client.trace import history
-from corgi.core.state import cursors, settlement_records, trace_notes
+from corgi.core.state.consumers import cursors
+from corgi.core.state.queues import settlement_records, trace_notes
 
 
 def shape(kind: msgspec.inspect.Type) -> object:

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import contextmanager
 
 import corgi
-from corgi.base.part_names import is_steps_name
+from corgi.base.topics.part_names import is_steps_name
 from corgi.broker.queues.flows.records import CURSORS_KEY
 from corgi.client.flows.replay.admission import HANDLED
 from corgi.client.results.ids import parse_id

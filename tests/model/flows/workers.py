@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import corgi
-from corgi.base.job_results import FIRST_OFFSET, offset_in
+from corgi.base.jobs.job_results import FIRST_OFFSET, offset_in
 from corgi.client.flows.replay.journal_updates import token_of_flow
 from model.flows.plans import FUNCTIONS, branches_of, named
 from model.flows.rules import CAUGHT, TIMED_OUT, Task

@@ -17,7 +17,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from corgi.base.auth.sasl import NAME_BYTES_MAX
-from corgi.base.part_names import (
+from corgi.base.topics.part_names import (
     holds_letters,
     is_batches_name,
     is_bookkeeper,

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from corgi.base.auth.access import ANYBODY, Access, Consumer, Kind, Operation, Rule
 from corgi.base.auth.credentials import Credential, parse_credential
+from corgi.base.auth.directory import USERS_MAX, Directory, RuleRecord, UserRecord
 from corgi.base.auth.providers import OutsideIdentity, OutsideName, lockout_of
 from corgi.base.auth.security import Decoys, Mode, Security, User
-from corgi.base.directory import USERS_MAX, Directory, RuleRecord, UserRecord
 
 
 class Quotas(NamedTuple):

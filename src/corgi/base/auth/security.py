@@ -22,9 +22,9 @@ from corgi.base.auth.credentials import (
     SCRAM_SHA_512,
     Credential,
 )
+from corgi.base.auth.directory import UserRecord
 from corgi.base.auth.providers import Provider
 from corgi.base.auth.sasl import NAME_BYTES_MAX
-from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 
 # "off" allows everything. "audit" does too, and records what would be denied. "required" enforces the rules.

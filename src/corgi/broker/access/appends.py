@@ -14,16 +14,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.batch import check_batch
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import check_batch
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_results import CALLBACK_TOPIC
+from corgi.base.jobs.job_results import CALLBACK_TOPIC
 from corgi.base.records import read_batch
 from corgi.broker.access.authority import Caller
 from corgi.broker.access.check import Check, Filtered, Narrowed
 from corgi.broker.access.letters import marked
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 

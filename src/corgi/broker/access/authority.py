@@ -15,14 +15,14 @@ from heapq import heappop, heappush
 from typing import Literal, NamedTuple, Protocol
 
 from corgi.base.auth.access import ANONYMOUS, CLUSTER_NAME, EVERYTHING, Consumer, Kind, Operation
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.auth.directory import EMPTY, TOKEN_ID_BYTES, Directory, TokenRecord
 from corgi.base.auth.policy import Policy
 from corgi.base.auth.providers import OutsideIdentity, is_subject
 from corgi.base.auth.security import OPEN, RECOVERY, Mode, Security
 from corgi.base.auth.tokens import RECOVERY_PREFIX, digest_of
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import EMPTY, TOKEN_ID_BYTES, Directory, TokenRecord
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import holds_batches
+from corgi.base.jobs.job_results import holds_batches
 from corgi.broker.access.attempts import Attempts
 from corgi.broker.access.companions import queue_of, results_consumer
 from corgi.broker.access.denials import LOGIN, Denial, Denials, RateLimitedLog
@@ -30,7 +30,7 @@ from corgi.broker.access.letters import LetterTopics
 from corgi.broker.service.dates import date_unknown
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 BURST_S = 1.0  # a user may save up this many seconds of its byte quota
 REQUEST_BYTES = 1_024  # what each request counts beside its payload, so that a quota also limits small requests

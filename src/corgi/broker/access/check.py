@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.auth.tokens import generated_name_prefix
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, CHECKPOINTS, FIRST_USER_TOPIC, SYSTEM_TOPIC_NAMES, TopicId
 from corgi.base.ports import Message

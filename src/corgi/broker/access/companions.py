@@ -1,10 +1,11 @@
-"""The rights on the companion topics of a topic with results (``base/job_results``), which follow from those on it."""
+"""The rights on the companions of a topic with results (``base/jobs/job_results``), which follow from those on it."""
 
 from __future__ import annotations
 
-from corgi.base import job_results, part_names
 from corgi.base.auth.access import Consumer
-from corgi.core.state.topics import Topics
+from corgi.base.jobs import job_results
+from corgi.base.topics import part_names
+from corgi.core.state.metadata.topics import Topics
 
 
 def results_consumer(topics: Topics, name: str) -> Consumer | None:

@@ -13,16 +13,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from heapq import nlargest
 
-from corgi.base import dead_letters as d
-from corgi.base import part_names
 from corgi.base.auth.access import Access, Consumer, Kind, Operation
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import dead_letters as d
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields, encode_batch, read_batch, restamped
+from corgi.base.topics import part_names
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic
 
 LETTER_TOPICS_MAX = 32  # per source and user, for the consumer groups that the user has only by a pattern

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import SLOTS_MAX
 from corgi.broker.backup.exports import Exports

@@ -15,10 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
+from corgi.base.support.backoff import Backoff
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
 from corgi.core.paxos.node_messages import CutReply, CutRequest, CutStep
 from corgi.wire.backup_messages import CutPart, TakeCut, TakeCutReply

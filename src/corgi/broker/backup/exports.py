@@ -12,18 +12,18 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-from corgi.base.objects import is_object
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.paxos_groups.values import Values
 from corgi.broker.service.steps import Steps
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.core.log.snapshot import encode_snapshot
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.snapshots.snapshot import Capture
 
 LEASE_S = 60.0
 EXPORTS_MAX = 4  # per Paxos group; a further one replaces the least recently used

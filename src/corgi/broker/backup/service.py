@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.broker.consumers.classic.groups import ClassicGroups
@@ -33,11 +33,11 @@ from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.core.state.commands import Owner, guard_group_at
-from corgi.core.state.consumer_groups import ABSENT, fence_key
-from corgi.core.state.cursors import NO_RESET, CursorKey, encode_checkpoint
+from corgi.core.state.consumers.consumer_groups import ABSENT, fence_key
+from corgi.core.state.consumers.cursors import NO_RESET, CursorKey, encode_checkpoint
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled_sets import SESSION_PROBE
-from corgi.core.state.settlement_records import SettledKey, encode_settlement
+from corgi.core.state.queues.settled_sets import SESSION_PROBE
+from corgi.core.state.queues.settlement_records import SettledKey, encode_settlement
 from corgi.wire.group_bounds import DATABASE_NOTE
 
 COMMANDS_COST = 3  # step cost of the two commands per unit

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from corgi.base.batch import check_batch
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import check_batch
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
@@ -25,9 +25,9 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_parts
 from corgi.broker.service.validation import check_capacity, check_writable
 from corgi.core.state.commands import CursorGuard, guard_cursor_at
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.trace_notes import with_detail
+from corgi.core.state.queues.trace_notes import with_detail
 from corgi.wire.group_messages import Commit, CommitEntry, CommitReply
 
 NO_OFFSET = Offset(-1)

@@ -39,9 +39,9 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import error_number_of, failure_of
 from corgi.core.state.commands import Owner
-from corgi.core.state.consumer_groups import DELETE_IDLE_GROUPS, group_bytes_max
-from corgi.core.state.cursors import NEW, Cursor
-from corgi.core.state.topics import Topics
+from corgi.core.state.consumers.consumer_groups import DELETE_IDLE_GROUPS, group_bytes_max
+from corgi.core.state.consumers.cursors import NEW, Cursor
+from corgi.core.state.metadata.topics import Topics
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply
 
 CHECK_S = 0.1  # how late an expired session may be noticed

@@ -22,7 +22,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, Ballot, GroupId
 from corgi.broker.consumers.changes import GroupChanges
@@ -37,8 +37,8 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, failure_of, write
 from corgi.core.state.commands import guard_group_at
-from corgi.core.state.consumer_groups import ABSENT, encode_group, fence_key
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.consumer_groups import ABSENT, encode_group, fence_key
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.core.state.outcomes import Outcome
 
 Fences = dict[GroupId, int]  # the version of the fence record in each Paxos group

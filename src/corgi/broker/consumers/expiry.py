@@ -24,7 +24,7 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import failure_of, stepwise
-from corgi.core.state import consumer_groups
+from corgi.core.state.consumers import consumer_groups
 
 SCAN_S = 3_600.0
 CHECK_S = 5.0  # between checks for members without a coordinator, and whether a scan for expired offsets is due

@@ -10,8 +10,8 @@ from collections.abc import Callable, Container, Iterable
 
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.core.state.cursors import Cursor
-from corgi.core.state.topics import Topic
+from corgi.core.state.consumers.cursors import Cursor
+from corgi.core.state.metadata.topics import Topic
 
 
 class FirstPartitions:

@@ -29,7 +29,7 @@ from corgi.broker.consumers.first_partitions import FirstPartitions
 from corgi.broker.consumers.member_epochs import MemberEpochs
 from corgi.broker.consumers.record_sizes import REFERENCE_BYTES, MemberSize, RecordSize, record_bytes_max
 from corgi.broker.consumers.records import StoredGroup, StoredMember, Subscription, encode_record
-from corgi.core.state.cursors import Cursor
+from corgi.core.state.consumers.cursors import Cursor
 from corgi.wire.group_messages import GroupHeartbeat
 
 FIRST_ANSWER_S = 0.25  # how long a new member's first reply may be held, so that it includes an assignment

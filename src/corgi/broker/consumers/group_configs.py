@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import NamedTuple
 
-from corgi.base.backoff import Backoff
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import OK, TIMEOUT
 from corgi.base.ids import GROUPS, GroupId, TopicId
 from corgi.base.ports import ClientSession
+from corgi.base.support.backoff import Backoff
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import SHARES, ShareRecord
 from corgi.broker.consumers.records import (
@@ -45,8 +45,8 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, error_number_of, failure_of, write
 from corgi.core.state.commands import guard_group_at
-from corgi.core.state.consumer_groups import ABSENT, encode_group
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.consumer_groups import ABSENT, encode_group
+from corgi.core.state.consumers.coordinators import kept_in
 
 REFRESH_S = 1.0  # how long settings are cached when another node hosts their Paxos group
 RETRY_S = (0.05, 0.1)

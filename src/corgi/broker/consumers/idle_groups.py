@@ -19,7 +19,7 @@ from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in, on_group
 from corgi.broker.consumers import rules
@@ -34,7 +34,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import failure_of, stepwise
-from corgi.core.state.cluster_settings import offset_expiry_ms
+from corgi.core.state.metadata.cluster_settings import offset_expiry_ms
 from corgi.wire import group_messages as g
 
 SCAN_S_MAX = 3_600.0

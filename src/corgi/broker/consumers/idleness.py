@@ -18,7 +18,7 @@ from collections.abc import Iterator
 import msgspec
 
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.part_names import holds_letters
+from corgi.base.topics.part_names import holds_letters
 from corgi.broker.consumers.records import (
     StoredClassic,
     StoredGroup,
@@ -29,8 +29,8 @@ from corgi.broker.consumers.records import (
 )
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.core.state.consumer_groups import SETTINGS_PREFIX
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.consumer_groups import SETTINGS_PREFIX
+from corgi.core.state.consumers.coordinators import kept_in
 
 QUERY_NUMBER = 70
 

@@ -7,13 +7,13 @@ from itertools import chain, islice, product
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.base.offset_ranges import count_from
-from corgi.base.part_names import continues_bookkeeping
+from corgi.base.support.offset_ranges import count_from
+from corgi.base.topics.part_names import continues_bookkeeping
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.waiting_jobs import waiting_jobs
-from corgi.core.state.cursors import CursorKey
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.transaction_rules import control_batch
+from corgi.core.state.atomic.transaction_rules import control_batch
+from corgi.core.state.consumers.cursors import CursorKey
+from corgi.core.state.partitions.index import PartitionLog
 
 POSITIONS_MAX = 2_000  # pairs of group and partition in one result: 5 ms
 MARKERS_MAX = 10  # trailing transaction markers that are not counted as lag

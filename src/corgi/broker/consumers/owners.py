@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from msgspec.structs import replace
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
@@ -27,9 +27,9 @@ from corgi.broker.service.queries import QueryResults
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import write
 from corgi.core.state.commands import Owner, encode_owner
-from corgi.core.state.cursors import NEW, Cursor
-from corgi.core.state.group_uses import is_used
-from corgi.core.state.topics import Topics
+from corgi.core.state.consumers.cursors import NEW, Cursor
+from corgi.core.state.consumers.group_uses import is_used
+from corgi.core.state.metadata.topics import Topics
 
 SUBMIT_TIMEOUT_S = 5.0
 QUERY_S = 5.0  # timeout for a leader's answer

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import msgspec
 
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, TopicId
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.consumers.protocol import topics_wanted_by_any
 from corgi.broker.consumers.records import (
     StoredClassic,
@@ -28,12 +28,12 @@ from corgi.broker.consumers.records import (
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import QueryResults
-from corgi.core.state.consumer_groups import SETTINGS_PREFIX
-from corgi.core.state.coordinators import kept_in
-from corgi.core.state.cursors import NO_RESET, Cursor, CursorKey
+from corgi.core.state.consumers.consumer_groups import SETTINGS_PREFIX
+from corgi.core.state.consumers.coordinators import kept_in
+from corgi.core.state.consumers.cursors import NO_RESET, Cursor, CursorKey
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
 
 HELD_PER_ROW = 50
 PARTITIONS_PER_ROW = 100
@@ -53,7 +53,7 @@ class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An open partition from ``start`` to ``end``, with the group's cursors by slice.
 
     ``locked`` lists the slices whose cursor is part of an open transaction. With ``is_pending``, those are all
-    transactions of Kafka producers (``state.cursors``).
+    transactions of Kafka producers (``state.consumers.cursors``).
     """
 
     group: str

@@ -11,7 +11,7 @@ from collections.abc import Collection, Hashable
 from typing import Generic, NamedTuple, TypeVar
 
 from corgi.base.limits import CLIENT_OUTPUT_MAX, MIB
-from corgi.core.state import consumer_groups
+from corgi.core.state.consumers import consumer_groups
 
 MEMBERS_BYTES_MAX = 48 * MIB  # all members of a group, each with a copy of its subscription
 HEAD_BYTES = 4096  # of a record, for the fields that describe the group

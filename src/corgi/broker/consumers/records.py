@@ -16,10 +16,10 @@ from hashlib import sha256
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base.decoding import decode_or_none
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.core.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
+from corgi.base.support.decoding import decode_or_none
+from corgi.core.state.consumers.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
 
 Position = tuple[TopicId, int, Offset]  # with the partition
 

@@ -51,8 +51,8 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import for_each
 from corgi.core.delivery.pushes import Pushes
 from corgi.core.delivery.session import DeliverySession
-from corgi.core.state.coordinators import kept_in
-from corgi.core.state.cursors import NEW
+from corgi.core.state.consumers.coordinators import kept_in
+from corgi.core.state.consumers.cursors import NEW
 from corgi.wire import group_messages as g
 
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.changes import COMMANDS_COST, all_applied
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
@@ -25,8 +25,8 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import failure_of, stepwise, write
 from corgi.core.state.commands import Owner
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 
 ROUND_UNITS_MAX = 64  # reset together, so that applying their commands does not block the event loop
 

@@ -4,7 +4,8 @@ The coordinator runs one reset of a consumer group at a time, in the order of th
 
 1. Check every reason for a refusal, and take the units out of the assignment.
 2. Decide, by writing a record with the targets in its own Paxos group. Its number is above any that they have.
-3. Write each target under that number (``core/state/reset_steps``), until it is applied or refused permanently.
+3. Write each target under that number (``core/state/consumers/reset_steps``), until it is applied or refused
+permanently.
    One target in each topic goes first. If a freeze refuses it, the topic stays as it is. Otherwise the others are
    promised, and a promotion that freezes the topic waits for the record to be deleted.
 4. Delete the record, and store the request's token, by which a repetition is recognised.
@@ -22,11 +23,11 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any
 
-from corgi.base.backoff import Backoff
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GROUPS, Ballot, GroupId
 from corgi.base.ports import ClientSession
+from corgi.base.support.backoff import Backoff
 from corgi.broker.consumers.changes import GroupChanges, Items
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
@@ -46,11 +47,11 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.core.state.commands import guard_group_at
-from corgi.core.state.consumer_groups import ABSENT, encode_group, fence_key, reset_key
-from corgi.core.state.cursors import read_checkpoint
+from corgi.core.state.consumers.consumer_groups import ABSENT, encode_group, fence_key, reset_key
+from corgi.core.state.consumers.cursors import read_checkpoint
+from corgi.core.state.consumers.reset_steps import ResetStep
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
-from corgi.core.state.reset_steps import ResetStep
+from corgi.core.state.delays.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
 
 RETRY_S = (0.05, 2.0)  # the first and the longest pause after a failed write
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId, LeaderEpoch, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.changes import check_no_workers
@@ -24,8 +24,8 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.waits import write
 from corgi.core.state.commands import guard_group_at
-from corgi.core.state.consumer_groups import ABSENT, fence_key
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.core.state.consumers.consumer_groups import ABSENT, fence_key
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 
 CONFIRM_S = 10.0
 

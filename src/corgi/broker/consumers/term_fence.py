@@ -1,4 +1,4 @@
-"""Recording a coordinator's term in the Paxos groups whose owners it reads (``state.coordinators``).
+"""Recording a coordinator's term in the Paxos groups whose owners it reads (``state.consumers.coordinators``).
 
 Invariant: a term reads owners only from Paxos groups that refuse the transfers of earlier terms.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import GroupId
 from corgi.broker.service.answers import QueryKind

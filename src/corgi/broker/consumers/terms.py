@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, Ballot, GroupId
 from corgi.base.ports import ClientSession
@@ -44,8 +44,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import stepwise, write
 from corgi.core.state.commands import CoordinatorTerm, guard_group_at
-from corgi.core.state.consumer_groups import encode_group, reset_key
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.consumer_groups import encode_group, reset_key
+from corgi.core.state.consumers.coordinators import kept_in
 from corgi.core.state.outcomes import Outcome
 
 MEMORY_PATIENCE_S = 1.0  # timeout for memory groups, where a majority may have lost its votes

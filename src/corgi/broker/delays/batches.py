@@ -5,8 +5,8 @@ A separate batch for each message would cost every replica and reader more than 
 
 from __future__ import annotations
 
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import KIB

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from corgi.base import job_results, levels
+from corgi.base import levels
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId
-from corgi.base.origin_headers import DEBOUNCED_SINCE
+from corgi.base.jobs import job_results
+from corgi.base.jobs.origin_headers import DEBOUNCED_SINCE
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch
 from corgi.broker.access.declarations import Feature, handles
@@ -38,11 +39,11 @@ from corgi.broker.service.waits import Deadline, submit
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import ID_BYTES, DedupEntry
-from corgi.core.state.timer_keys import name_holders, public_id
-from corgi.core.state.timer_table import NamedTimer
-from corgi.core.state.timers import encode_ended, encode_timer
-from corgi.core.state.unique_names import plain_messages
+from corgi.core.state.delays.dedup import ID_BYTES, DedupEntry
+from corgi.core.state.delays.timer_keys import name_holders, public_id
+from corgi.core.state.delays.timer_table import NamedTimer
+from corgi.core.state.delays.timers import encode_ended, encode_timer
+from corgi.core.state.queues.unique_names import plain_messages
 from corgi.wire.debounce_messages import SubmitDebounced, SubmitDebouncedReply
 
 _OWN_HEADERS = (job_results.TOKEN, DEBOUNCED_SINCE)

@@ -8,12 +8,12 @@ from hashlib import blake2b
 
 from corgi.base import levels
 from corgi.base.auth.access import Operation
-from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, TopicId
-from corgi.base.job_results import TOKEN
-from corgi.base.origin_headers import UNIQUE
+from corgi.base.jobs.job_results import TOKEN
+from corgi.base.jobs.origin_headers import UNIQUE
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
@@ -39,11 +39,11 @@ from corgi.broker.service.validation import (
 )
 from corgi.broker.service.waits import submit, write
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
+from corgi.core.state.delays.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
+from corgi.core.state.delays.timer_keys import is_topic_key, name_holders, public_id
+from corgi.core.state.delays.timers import encode_timer, timer_record
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timer_keys import is_topic_key, name_holders, public_id
-from corgi.core.state.timers import encode_timer, timer_record
-from corgi.core.state.unique_names import has_ended, name_key, plain_messages
+from corgi.core.state.queues.unique_names import has_ended, name_key, plain_messages
 from corgi.wire.dedup_messages import (
     FreeDedupId,
     FreeDedupIdReply,

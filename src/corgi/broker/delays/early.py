@@ -14,12 +14,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
-from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.compression import CODEC_NAMES
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, parse_header
+from corgi.base.batches.compression import CODEC_NAMES
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError, write_error
 from corgi.base.ids import DELAY, Offset
-from corgi.base.origin_headers import TIMER, is_named
+from corgi.base.jobs.origin_headers import TIMER, is_named
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import handles
@@ -37,9 +37,9 @@ from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
 from corgi.broker.service.waits import barrier, write
 from corgi.core.state.commands import guard_timers_at
-from corgi.core.state.timer_keys import current_key, is_topic_key, keyed_holders, own_id
-from corgi.core.state.timer_table import NamedTimer, firing_key
-from corgi.core.state.timers import encode_ended
+from corgi.core.state.delays.timer_keys import current_key, is_topic_key, keyed_holders, own_id
+from corgi.core.state.delays.timer_table import NamedTimer, firing_key
+from corgi.core.state.delays.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
 
 FIRED_MAX = 20_000  # timers in one request

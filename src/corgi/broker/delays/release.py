@@ -17,11 +17,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, DISK_FULL, TOPIC_FROZEN, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
+from corgi.base.jobs.origin_headers import is_named
 from corgi.base.limits import MIB
-from corgi.base.origin_headers import is_named
 from corgi.base.wake import Wake
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.schedule import Schedule
@@ -33,10 +33,10 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.core.delivery.values import Values
 from corgi.core.state.commands import guard_producer_at, guard_timers_at
+from corgi.core.state.delays.timer_keys import public_id
+from corgi.core.state.delays.timer_table import Timer, due_ms_of, firing_key, id_of
+from corgi.core.state.delays.timers import encode_ended
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timer_keys import public_id
-from corgi.core.state.timer_table import Timer, due_ms_of, firing_key, id_of
-from corgi.core.state.timers import encode_ended
 
 WHOLE = [guard_producer_at(0, 0)]  # a guard that always holds, and makes a command atomic
 TIMERS_PER_COMMAND = 400

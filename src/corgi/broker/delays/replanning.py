@@ -11,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.cron import next_time_ms
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId
+from corgi.base.jobs.cron import next_time_ms
 from corgi.base.limits import CLOCK_STEP_MS
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.state.data_records import data_record
+from corgi.core.state.delays.schedules import Fired, Schedule
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.schedules import Fired, Schedule
 
 CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0

@@ -12,18 +12,18 @@ import msgspec
 
 from corgi.base import levels
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_append
-from corgi.base.end_notices import CANCELLED
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
-from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.base.origin_headers import (
+from corgi.base.jobs.end_notices import CANCELLED
+from corgi.base.jobs.origin_headers import (
     as_topic_id,
     is_named,
     is_partition_id,
     named_timer_id,
     timer_topic,
 )
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch
 from corgi.broker.access.declarations import handles
@@ -52,11 +52,11 @@ from corgi.broker.service.validation import (
 from corgi.broker.service.waits import submit
 from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import request_entry
-from corgi.core.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
+from corgi.core.state.delays.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
+from corgi.core.state.delays.timer_keys import key_of, keyed_holders, name_holders, own_id, public_id
+from corgi.core.state.delays.timer_table import Timer, id_of
+from corgi.core.state.delays.timers import encode_ended, encode_timer, timer_record
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timer_keys import key_of, keyed_holders, name_holders, own_id, public_id
-from corgi.core.state.timer_table import Timer, id_of
-from corgi.core.state.timers import encode_ended, encode_timer, timer_record
 from corgi.wire import delay_messages as d
 from corgi.wire.dedup_messages import PublishEachLater, PublishEachReply, PublishOnce, PublishOnceReply
 

@@ -1,8 +1,8 @@
 """The leader's window on the timers that fire next.
 
-The window is a heap of firing keys (``state.timer_table``), filled from the timer table in slices and refilled when it
-runs empty. Its size does not depend on the number of timers or on their due times. Keys of timers that have ended stay
-in it until they reach the top.
+The window is a heap of firing keys (``state.delays.timer_table``), filled from the timer table in slices and refilled
+when it runs empty. Its size does not depend on the number of timers or on their due times. Keys of timers that have
+ended stay in it until they reach the top.
 
 Invariant: once filled, the window has every pending timer up to its bound, except those that the caller has popped.
 """
@@ -14,7 +14,7 @@ from heapq import heappop, heappush
 
 from corgi.base.ids import TopicId
 from corgi.broker.service.steps import STEP
-from corgi.core.state.timer_table import FrozenTimers
+from corgi.core.state.delays.timer_table import FrozenTimers
 
 WINDOW_TIMERS = 5_000  # after a fill; new timers may double it
 

@@ -21,11 +21,11 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.cron import next_time_ms
-from corgi.base.declarations import Origin
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
+from corgi.base.jobs.cron import next_time_ms
+from corgi.base.jobs.declarations import Origin
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.doubts import after_write
 from corgi.broker.service.fence import Unfenced
@@ -33,7 +33,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.core.state.data_records import data_record
-from corgi.core.state.schedules import Phase, Schedule, Transition
+from corgi.core.state.delays.schedules import Phase, Schedule, Transition
 
 CLOCK_STEP_MS = 60_000  # a published time that is further in the future comes from clocks that were set back since
 

@@ -11,12 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Operation
-from corgi.base.cron import first_time_ms
-from corgi.base.declarations import ARGUMENT_TYPE, Cron, Origin
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_results import SUPPLEMENT
-from corgi.base.origin_headers import scheduled_batch
+from corgi.base.jobs.cron import first_time_ms
+from corgi.base.jobs.declarations import ARGUMENT_TYPE, Cron, Origin
+from corgi.base.jobs.job_results import SUPPLEMENT
+from corgi.base.jobs.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import handles
@@ -33,8 +33,8 @@ from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import Deadline
-from corgi.core.state.schedules import Deleted, Missed, Schedule
-from corgi.core.state.topics import Topic
+from corgi.core.state.delays.schedules import Deleted, Missed, Schedule
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire import schedule_messages as s
 
 

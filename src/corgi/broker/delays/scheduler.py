@@ -10,14 +10,15 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple, Protocol
 
-from corgi.base import job_results, levels
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.cron import next_time_ms
-from corgi.base.directory import Owner
+from corgi.base import levels
+from corgi.base.auth.directory import Owner
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import DISK_FULL, CorgiError
-from corgi.base.flows import derived_token
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.origin_headers import scheduled_batch
+from corgi.base.jobs import job_results
+from corgi.base.jobs.cron import next_time_ms
+from corgi.base.jobs.flows import derived_token
+from corgi.base.jobs.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
 from corgi.broker.delays.schedule_moves import ScheduleMoves, ScheduleName
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -25,8 +26,8 @@ from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, failure_of
 from corgi.core.state.data_records import data_record
+from corgi.core.state.delays.schedules import Fired, Phase, Schedule, ScheduleKey
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.schedules import Fired, Phase, Schedule, ScheduleKey
 
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_MS = 250

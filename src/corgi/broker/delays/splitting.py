@@ -1,4 +1,4 @@
-"""Splitting the timers with several messages that were stored before feature level 6 (``core/state/timer_parts``).
+"""Splitting the timers of several messages that were stored before level 6 (``core/state/delays/timer_parts``).
 
 The timer table does not know how many messages a timer has. So a leader reads `__delay` once, in the background, if a
 topic with the ``delays`` setting has timers. It does so again when the level rises or a standby is promoted.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, Offset
 from corgi.base.records import read_batch
@@ -20,7 +20,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
 from corgi.broker.service.waits import failure_of, write
 from corgi.core.state.commands import guard_timers_at
-from corgi.core.state.timers import encode_split, is_splittable, message_count
+from corgi.core.state.delays.timers import encode_split, is_splittable, message_count
 
 START_DELAY_S = 5.0  # for the batches that other nodes accepted before they learned of the level
 RETRY_S = 30.0

@@ -7,19 +7,19 @@ is active, so a replica that has applied the level knows them all.
 from __future__ import annotations
 
 from corgi.base import levels
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
-from corgi.base.origin_headers import keyed_name, named_timer_id, without_key
+from corgi.base.jobs.origin_headers import keyed_name, named_timer_id, without_key
 from corgi.broker.delays.requests import NameHolder
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import TimerReader
 from corgi.broker.service.waits import barrier
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.keyed_timers import plain_key
-from corgi.core.state.timer_keys import name_holders, new_key, public_id
-from corgi.core.state.timer_table import NamedTimer
-from corgi.core.state.timers import message_key
+from corgi.core.state.delays.keyed_timers import plain_key
+from corgi.core.state.delays.timer_keys import name_holders, new_key, public_id
+from corgi.core.state.delays.timer_table import NamedTimer
+from corgi.core.state.delays.timers import message_key
 
 
 class TimerNames:

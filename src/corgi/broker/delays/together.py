@@ -12,10 +12,10 @@ from collections.abc import Awaitable
 from hashlib import blake2b
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
-from corgi.base.end_notices import CANCELLED
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
+from corgi.base.jobs.end_notices import CANCELLED
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.delays import rules
@@ -33,9 +33,9 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
 from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import ID_BYTES, DedupEntry
-from corgi.core.state.timer_keys import public_id
-from corgi.core.state.timers import encode_ended, encode_timer
+from corgi.core.state.delays.dedup import ID_BYTES, DedupEntry
+from corgi.core.state.delays.timer_keys import public_id
+from corgi.core.state.delays.timers import encode_ended, encode_timer
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply, StoredBatch, TimedBatch
 

@@ -8,7 +8,7 @@ Invariant: no node is distant until `__meta` records nodes, and a node without d
 
 from __future__ import annotations
 
-from corgi.base.gossip import Kind, Packet, Status
+from corgi.base.cluster.gossip import Kind, Packet, Status
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.roster import Roster
 from corgi.broker.paxos_groups.context import NodeContext

@@ -13,8 +13,8 @@ Invariants, which ensure that a flapping node never receives a group:
 
 from __future__ import annotations
 
+from corgi.base.batches.objects import Reach
 from corgi.base.ids import GroupId, NodeId
-from corgi.base.objects import Reach
 from corgi.broker.membership.roster import Roster
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
 from corgi.broker.paxos_groups.group import Group
@@ -23,7 +23,7 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.progress import Progress
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.core.state.offloading import uses_objects
+from corgi.core.state.partitions.offloading import uses_objects
 
 STOP_PATIENCE_S = 3.0  # default time limit of a graceful shutdown; a server passes its stop_timeout_ms
 LACK_PATIENCE_S = 1.0  # how long a node with a full disk may lag in the group that hosts topic metadata

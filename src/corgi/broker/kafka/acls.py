@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from corgi.base.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Rule
-from corgi.base.directory import RuleRecord
+from corgi.base.auth.directory import RuleRecord
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.broker.kafka.errors import Code
 

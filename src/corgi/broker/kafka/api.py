@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Any, Generic, Protocol, TypeVar
 
 from corgi.base.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession, Message

@@ -9,7 +9,12 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, PARTITIONS_MAX, PRODUCER_IDLE_S
 from corgi.broker.kafka.topic_config import ConfigEntry, Source
 from corgi.broker.kafka.topic_keys import APPLIED, Kind
-from corgi.core.state.cluster_settings import CLUSTER_SETTINGS, OFFSET_EXPIRY, check_cluster_settings, effective
+from corgi.core.state.metadata.cluster_settings import (
+    CLUSTER_SETTINGS,
+    OFFSET_EXPIRY,
+    check_cluster_settings,
+    effective,
+)
 
 if TYPE_CHECKING:
     from corgi.broker.kafka.context import KafkaContext

@@ -32,7 +32,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_ori
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.base.quoting import shorten_arguments
+from corgi.base.support.quoting import shorten_arguments
 from corgi.broker.kafka.primitives import STRING_BYTES_MAX, Reader, put_count, put_text, put_uvarint, short
 
 

@@ -10,8 +10,8 @@ consumers at that offset. The batches of librdkafka, Java and franz-go need none
 
 from __future__ import annotations
 
-from corgi.base.batch import HEADER, check_batch
-from corgi.base.batch_digests import stated_digest
+from corgi.base.batches.batch import HEADER, check_batch
+from corgi.base.batches.batch_digests import stated_digest
 from corgi.base.errors import CorgiError
 from corgi.base.records import read_batch, sign
 

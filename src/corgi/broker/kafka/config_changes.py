@@ -17,8 +17,8 @@ from corgi.broker.kafka.results import confirm_topics, failure_of, repeated, res
 from corgi.broker.kafka.topic_config import texts_to_record
 from corgi.broker.service import waits
 from corgi.broker.service.group_settings import SETTINGS, check_setting
-from corgi.core.state.settings import check_copy_change
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.settings import check_copy_change
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.messages import AlterTopic
 from corgi.wire.node_messages import ConfigureCluster
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX, MIB
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.fetch_sessions import FetchSessions
 from corgi.broker.kafka.read_replicas import ROUTE_VALID_S, ReadReplicas
@@ -21,7 +21,7 @@ from corgi.broker.kafka.response_cache import ResponseCache
 from corgi.broker.kafka.topic_config import TopicKeys
 from corgi.broker.service.host import replicas_of
 from corgi.broker.topics.metadata import META_GROUP
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 if TYPE_CHECKING:
     from corgi.broker.node.node import Node

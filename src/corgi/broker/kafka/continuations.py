@@ -14,15 +14,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.records import encode_placeholder
 from corgi.broker.kafka.errors import Code
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.core.state.commands import guard_producer_at
-from corgi.core.state.producers import SEQUENCE_MASK
+from corgi.core.state.partitions.producers import SEQUENCE_MASK
 
 PARTITIONS_MAX = 10_000  # per connection; a partition that is forgotten needs one more retry
 PLACEHOLDER_S = 5.0

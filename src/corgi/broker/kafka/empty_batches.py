@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from corgi.base.batch import HEADER_BYTES, PREFIX_BYTES, parse_header, patched_prefix
-from corgi.base.command import Buffer
-from corgi.core.state.transaction_rules import control_batch
+from corgi.base.batches.batch import HEADER_BYTES, PREFIX_BYTES, parse_header, patched_prefix
+from corgi.base.cluster.command import Buffer
+from corgi.core.state.atomic.transaction_rules import control_batch
 
 _NOBODY = 0  # producer IDs derive from the date, so none is this low
 

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.broker.kafka.primitives import Reader, put_count, put_text
 from corgi.core.delivery.parts import PartAnswer
 

@@ -5,12 +5,12 @@ Such a record is a new message. The SDK removes a job's identity itself, and thi
 
 from __future__ import annotations
 
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
-from corgi.base.dead_letters import codec_for_copy
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import IDENTITY, without_identity
+from corgi.base.jobs.dead_letters import codec_for_copy
+from corgi.base.jobs.job_results import IDENTITY, without_identity
 from corgi.base.records import encode_batch, may_hold, read_batch, restamped
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 
 def as_new_jobs(batch: memoryview, topic: Topic) -> memoryview:

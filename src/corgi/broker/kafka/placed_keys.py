@@ -6,12 +6,12 @@ either, so the node stores each record in its key's partition.
 
 from __future__ import annotations
 
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
-from corgi.base.dead_letters import codec_for_copy
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
 from corgi.base.errors import CorgiError
-from corgi.base.partitioners import partition_of
+from corgi.base.jobs.dead_letters import codec_for_copy
 from corgi.base.records import RecordFields, encode_batch, read_batch
-from corgi.core.state.topics import Topic
+from corgi.base.topics.partitioners import partition_of
+from corgi.core.state.metadata.topics import Topic
 
 
 def by_key(batch: memoryview, topic: Topic, partition: int) -> dict[int, memoryview]:

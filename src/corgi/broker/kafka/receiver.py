@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.wire.frame import Frame
 from corgi.wire.receiver import Receiving, Scratch
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import OK
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.limits import MIB

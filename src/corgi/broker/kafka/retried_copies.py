@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import RETRY_CHECK, retried_for
+from corgi.base.jobs.job_headers import RETRY_CHECK, retried_for
 from corgi.base.records import encode_placeholder, may_hold, read_batch
 
 _CHECK = RETRY_CHECK.encode()

@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, cast
 
 from corgi.base import levels
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.sasl import OAUTHBEARER, SaslRuntime
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.limits import CLIENT_DRAIN_S
 from corgi.base.ports import Message

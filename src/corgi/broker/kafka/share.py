@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.part_names import dead_topic
+from corgi.base.topics.part_names import dead_topic
 from corgi.broker.kafka.api import AnyCall
 from corgi.broker.kafka.codec import Body, Int8, Int32, Int64, Uuid
 from corgi.broker.kafka.errors import Code, share_code_of

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.base.setting_values import UNLIMITED
-from corgi.base.topic_settings import (
+from corgi.base.topics.setting_values import UNLIMITED
+from corgi.base.topics.topic_settings import (
     APPEND_TIME,
     CREATE_TIME,
     KAFKA_HINTS,
@@ -38,8 +38,8 @@ from corgi.broker.kafka.topic_keys import (
     Treatment,
     is_whole,
 )
-from corgi.core.state.declared_settings import UNDECLARED, Declaration
-from corgi.core.state.settings import check_settings
+from corgi.core.state.metadata.declared_settings import UNDECLARED, Declaration
+from corgi.core.state.metadata.settings import check_settings
 
 
 class Source(IntEnum):

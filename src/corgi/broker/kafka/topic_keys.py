@@ -1,7 +1,7 @@
 """Every topic configuration key of Kafka 4.4, and what Corgi does with it. The reference is generated from this table.
 
 - An *honoured* key is stored as a Corgi setting, and has the same effect as in Kafka. These keys are declared with
-  their settings, in ``base/topic_settings``.
+  their settings, in ``base/topics/topic_settings``.
 - A *harmless* key tunes something that Corgi does not have. It is accepted, and has no effect.
 - A *refused* key asks for a behaviour that Corgi lacks. Only a value that holds anyway is accepted.
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
 from corgi.base.limits import SEGMENT_BYTES
-from corgi.base.topic_settings import TABLE
+from corgi.base.topics.topic_settings import TABLE
 
 
 class Treatment(StrEnum):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.lazy_numpy import is_loaded, np
+from corgi.base.support.lazy_numpy import is_loaded, np
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.merging import aligned, hash_streams
 from corgi.broker.key_index.runs import Postings, summed
-from corgi.core.state.settled import FULL, PIECE, PIECE_BITS, Settled
+from corgi.core.state.queues.settled import FULL, PIECE, PIECE_BITS, Settled
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

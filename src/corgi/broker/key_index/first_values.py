@@ -9,7 +9,7 @@ The check does not see messages that are still in flight, so two concurrent requ
 from __future__ import annotations
 
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
@@ -22,8 +22,8 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.lookup_messages import PublishFirst, PublishFirstReply
 
 

@@ -14,14 +14,14 @@ from contextlib import contextmanager
 
 from xxhash import xxh3_64_intdigest
 
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.ids import Offset
-from corgi.base.job_headers import priority_of
+from corgi.base.jobs.job_headers import priority_of
 from corgi.base.ports import DerivedFiles
 from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.key_index.runs import Run
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 UNREADABLE = 0  # the hash of a message whose batch is damaged on every replica
 NOT_WANTED = Offset(2**63 - 1)

@@ -15,10 +15,10 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
-from corgi.base.job_headers import CHECKED_AT_DELIVERY
+from corgi.base.jobs.job_headers import CHECKED_AT_DELIVERY
 from corgi.base.limits import MIB
 from corgi.base.ports import DerivedFiles
 from corgi.base.records import may_hold, read_batch
@@ -29,7 +29,7 @@ from corgi.broker.key_index.runs import Run, StalledRun
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.core.delivery.turns import Job, Turn
 from corgi.core.delivery.values import Values
-from corgi.core.state.index import Entry
+from corgi.core.state.partitions.index import Entry
 
 SUFFIX = ".keys"
 RECORD_COST = 256  # indexing a record takes about as long as delivering this many bytes

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.limits import MIB
@@ -14,7 +14,7 @@ from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.core.delivery.values import Values
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 from corgi.wire.lookup_messages import KeyRecord
 
 REPLY_BYTES_MAX = MIB  # unless a single message is larger

@@ -34,8 +34,8 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.core.delivery.committed import readable_end
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.lookup_messages import TRANSACTION_WAIT_S, KeyPlace, KeyRecord, LookUpKey, LookUpKeyReply
 
 LOOKUPS_PER_CLIENT = 20_000

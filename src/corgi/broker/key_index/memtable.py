@@ -8,8 +8,8 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable
 
 from corgi.base.ids import LeaderEpoch, Offset
-from corgi.base.lazy_numpy import is_loaded, np
 from corgi.base.limits import MIB
+from corgi.base.support.lazy_numpy import is_loaded, np
 from corgi.broker.key_index.runs import SPAN_MAX, Footer, Postings, RunWriter
 
 MEMTABLE_POSTINGS = 65_536

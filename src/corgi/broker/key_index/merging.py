@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from corgi.base.lazy_numpy import np
+from corgi.base.support.lazy_numpy import np
 from corgi.broker.key_index.runs import BY_HASH, BY_OFFSET, SPAN_MAX, Footer, Postings, Run, RunWriter
 
 FAN_IN = 8  # runs that are merged into one

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId
-from corgi.base.job_results import supplement_in
+from corgi.base.jobs.job_results import supplement_in
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.key_search import LOOKUP_COST, KeySearch, LastBatch
 from corgi.broker.key_index.runs import UnreadableRun
@@ -16,7 +16,7 @@ from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.futures import Future
 from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.lookup_messages import KeyRecord
 
 EAGER_STEPS = 4  # the indexer needs only a step for the last few messages, which is much less than a sleep

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import msgspec
 from crc32c import crc32c
 
-from corgi.base.decoding import decode_or_none
 from corgi.base.ids import LeaderEpoch, Offset
-from corgi.base.lazy_numpy import np
+from corgi.base.support.decoding import decode_or_none
+from corgi.base.support.lazy_numpy import np
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -14,11 +14,11 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.levels import Level
-from corgi.base.partitioners import PARTITIONERS
+from corgi.base.topics.partitioners import PARTITIONERS
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
 
 _STALE_TOPIC = "this node has not applied the topic's last change yet"
 

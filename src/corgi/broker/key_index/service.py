@@ -24,8 +24,8 @@ from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
 
 SOON_S = 0.01
 TICK_S = 0.25

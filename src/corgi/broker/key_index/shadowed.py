@@ -11,13 +11,13 @@ from functools import partial
 import msgspec
 
 from corgi.base.ids import Offset, TopicId
-from corgi.base.partitioners import PARTITIONERS
+from corgi.base.topics.partitioners import PARTITIONERS
 from corgi.broker.key_index.runs import UnreadableRun
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import Queries, QueryResults
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 TIMEOUT_S = 10.0
 UNKNOWN = -1  # in place of a key's position: a partition cannot tell yet

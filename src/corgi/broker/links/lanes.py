@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ports import Message
 
 VALUES = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.ports import Message, Network
 from corgi.broker.links.lanes import Lane, Lanes, Waiting

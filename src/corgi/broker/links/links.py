@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import Clock, Message, Network
 from corgi.broker.links.lanes import NO_GROUP

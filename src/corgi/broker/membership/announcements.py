@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import GroupId, NodeId
-from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group

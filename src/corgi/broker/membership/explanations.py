@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import asdict, replace
 
-from corgi.base.formatting import format_bytes
 from corgi.base.ids import GroupId, NodeId
+from corgi.base.support.formatting import format_bytes
 from corgi.broker.membership.balance import Scale
 from corgi.broker.membership.move_plan import Plan
 from corgi.core.paxos.node_messages import GroupLoad

@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
+from corgi.base.cluster.incarnation import UPGRADED
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
-from corgi.base.incarnation import UPGRADED
 from corgi.base.levels import Level
 from corgi.broker.membership.roster import Roster
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext
@@ -33,7 +33,7 @@ from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.core.paxos.node_messages import FeatureLevel
 from corgi.core.state.commands import encode_feature_level
-from corgi.core.state.nodes import encode_changes, incarnation_change
+from corgi.core.state.metadata.nodes import encode_changes, incarnation_change
 
 CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0

@@ -24,8 +24,8 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.applier import Applier
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.core.paxos.node_messages import AskMeta, MetaUpdate
-from corgi.core.state.catalog import Update
-from corgi.core.state.nodes import View
+from corgi.core.state.metadata.catalog import Update
+from corgi.core.state.metadata.nodes import View
 
 OF_NODES = GroupId(0xFFFE)  # the group field of a NODE record that holds the nodes from `__meta`
 ASK_AGAIN_S = 0.1

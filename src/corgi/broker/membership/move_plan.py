@@ -16,7 +16,7 @@ from typing import NamedTuple
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.balance import Placement, Weights
 from corgi.broker.membership.placement import UNWEIGHTED, Requirement, alike, placing
-from corgi.core.state.nodes import GroupPlacement
+from corgi.core.state.metadata.nodes import GroupPlacement
 from corgi.wire.node_messages import ReplicaMove
 
 NOBODY = NodeId(0)

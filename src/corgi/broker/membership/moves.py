@@ -13,17 +13,17 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
+from corgi.base.cluster.replica_sets import REPLICAS_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
-from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.broker.membership.balance import Weights
 from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.move_plan import REASONS, Facts, GroupFacts, Plan
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
-from corgi.core.state.nodes import (
+from corgi.core.state.metadata.nodes import (
     Change,
     GroupPlacement,
     NodeRecord,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corgi.base.auth.node_names import default_name, is_invited_name
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.node_names import default_name, is_invited_name
 from corgi.broker.options import NodeOptions
-from corgi.core.state.nodes import View
+from corgi.core.state.metadata.nodes import View
 
 
 class NodeNames:

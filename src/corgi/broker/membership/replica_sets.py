@@ -6,7 +6,7 @@ values, which a node that started from a snapshot fetches afterwards. It must al
 reachable, that majority must also have all values, and none of the remaining nodes may be recovering. ``moves`` decides
 which change to make.
 
-Invariant: a set is replaced only by a node that knows it to be the group's latest (``base.replica_sets``).
+Invariant: a set is replaced only by a node that knows it to be the group's latest (``base.cluster.replica_sets``).
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from corgi.base.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import CommandKind, encode_command, encode_value
+from corgi.base.cluster.replica_sets import REPLICAS_MAX, encode_change
+from corgi.base.cluster.stop_check import LAG_S_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId
-from corgi.base.replica_sets import REPLICAS_MAX, encode_change
-from corgi.base.stop_check import LAG_S_MAX
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector

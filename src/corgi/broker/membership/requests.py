@@ -24,11 +24,11 @@ from msgspec.structs import replace
 
 from corgi.base import errors
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.auth.node_names import NAME_MAX
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.node_names import NAME_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in, on_cluster
@@ -46,8 +46,8 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.core.state.cluster_settings import check_cluster_settings, effective
-from corgi.core.state.nodes import (
+from corgi.core.state.metadata.cluster_settings import check_cluster_settings, effective
+from corgi.core.state.metadata.nodes import (
     NODE_ID_MAX,
     Change,
     GroupPlacement,

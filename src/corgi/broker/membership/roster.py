@@ -22,7 +22,7 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.repair import Repairs
 from corgi.core.paxos.node_messages import PeerHello
-from corgi.core.state.nodes import GroupPlacement, NodeRecord, View
+from corgi.core.state.metadata.nodes import GroupPlacement, NodeRecord, View
 
 
 class Roster:

@@ -14,13 +14,14 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 
-from corgi.base import errors, job_state
+from corgi.base import errors
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.directory import Owner
+from corgi.base.auth.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.job_state import Change, CopiedSchedule
 from corgi.base.limits import KIB
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import Change, CopiedSchedule
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.messages import rules
@@ -33,8 +34,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.core.delivery.values import Values
-from corgi.core.state.job_changes import NOTHING, JobVersion, NewTimer, capture, changes, copied_timer
-from corgi.core.state.schedules import Phase, Schedule
+from corgi.core.state.delays.schedules import Phase, Schedule
+from corgi.core.state.mirroring.job_changes import NOTHING, JobVersion, NewTimer, capture, changes, copied_timer
 from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply
 
 FEEDS_MAX = 1_024

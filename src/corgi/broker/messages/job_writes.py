@@ -1,4 +1,4 @@
-"""WriteJobState: a mirror's copy of job state, validated here and applied by ``state.copied_jobs`` (ADR 45)."""
+"""Validation of WriteJobState, a mirror's copy of job state. ``state.mirroring.copied_jobs`` applies it (ADR 45)."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import job_state, levels
+from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.command import CommandKind
-from corgi.base.declarations import for_standby
-from corgi.base.directory import Owner
+from corgi.base.auth.directory import Owner
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item, JobEntry
+from corgi.base.jobs.declarations import for_standby
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name, without_key
+from corgi.base.jobs.queue_controls import check_controls
 from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name, without_key
+from corgi.base.mirroring import job_state
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item, JobEntry
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import check_controls
 from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.messages import rules
@@ -32,9 +33,9 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch
 from corgi.broker.service.waits import submit
-from corgi.core.state.copied_jobs import encode_copied_jobs
-from corgi.core.state.timer_keys import is_topic_key, name_holders, new_key
-from corgi.core.state.timers import timer_record
+from corgi.core.state.delays.timer_keys import is_topic_key, name_holders, new_key
+from corgi.core.state.delays.timers import timer_record
+from corgi.core.state.mirroring.copied_jobs import encode_copied_jobs
 from corgi.wire.job_state_messages import WriteJobState
 from corgi.wire.mirror_messages import WriteMirrorReply
 

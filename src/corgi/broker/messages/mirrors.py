@@ -1,8 +1,8 @@
 """WriteMirror and DescribeMirror: the broker's side of ``corgi mirror`` (ADR 41).
 
 A request concerns one Paxos group. The checksums of its batches are verified here, and everything that depends on a
-partition's state is decided when the command is applied (``state.mirrored``). The topic's rules for keys, sizes and
-delays do not apply: the source has accepted the messages.
+partition's state is decided when the command is applied (``state.mirroring.mirrored``). The topic's rules for keys,
+sizes and delays do not apply: the source has accepted the messages.
 """
 
 from __future__ import annotations
@@ -12,16 +12,17 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 import crc32c
 import msgspec
 
-from corgi.base import errors, mirrors
+from corgi.base import errors
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.batch import CRC_FROM
-from corgi.base.command import CommandKind
+from corgi.base.batches.batch import CRC_FROM
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
-from corgi.base.mirrors import BATCHES_MAX, OFFSET_MAX, REPORT_BYTES_MAX, CopiedCursor, Finding, MirrorReport
+from corgi.base.mirroring import mirrors
+from corgi.base.mirroring.mirrors import BATCHES_MAX, OFFSET_MAX, REPORT_BYTES_MAX, CopiedCursor, Finding, MirrorReport
 from corgi.base.ports import ClientSession
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.access.declarations import handles
 from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
@@ -33,11 +34,11 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import submit
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.index import MirrorState, PartitionLog
-from corgi.core.state.mirror_state import EarlyJobs, EarlyOffsets, cursor_name
-from corgi.core.state.mirrored import encode_mirrored, place_batches
+from corgi.core.state.mirroring.mirror_state import EarlyJobs, EarlyOffsets, cursor_name
+from corgi.core.state.mirroring.mirrored import encode_mirrored, place_batches
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled import Settled
+from corgi.core.state.partitions.index import MirrorState, PartitionLog
+from corgi.core.state.queues.settled import Settled
 from corgi.wire.mirror_messages import (
     DescribeMirror,
     DescribeMirrorReply,

@@ -19,8 +19,8 @@ from math import inf
 
 import msgspec
 
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, BatchHeader, check_batch, parse_header
-from corgi.base.command import Body, CommandKind, encode_data, split_appends
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, BatchHeader, check_batch, parse_header
+from corgi.base.cluster.command import Body, CommandKind, encode_data, split_appends
 from corgi.base.errors import BY_NUMBER, OK, OVERLOADED, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession

@@ -16,16 +16,16 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from itertools import islice
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
-from corgi.core.state.cluster_settings import transactional_id_expiry_ms
+from corgi.core.state.atomic.transactions import Fence
 from corgi.core.state.commands import encode_producers_expired
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.metadata.cluster_settings import transactional_id_expiry_ms
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.transactions import Fence
+from corgi.core.state.partitions.index import PartitionLog
 
 SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default
 SPOOL_IDLE_FACTOR = 30  # idle periods for which producers are kept while a spool may be waiting

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.ports import ClientSession
@@ -27,7 +27,7 @@ from corgi.broker.service.tasks import NoClient
 from corgi.core.delivery.committed import readable_end
 from corgi.core.delivery.parts import Part, PartAnswer
 from corgi.core.paxos.relay_messages import Relayed, RelayedPartition, RelayFetch, RelayLookup
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 WAIT_MS_MAX = 30_000  # the replica does not learn that a client has gone, so its polls must end soon
 LATE_S = 15.0  # how long after the end of its wait an answer is still expected

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.batch import BatchHeader
+from corgi.base.batches.batch import BatchHeader
 from corgi.base.errors import BY_NUMBER, OK, OUT_OF_ORDER_SEQUENCE, UNSETTLED, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession

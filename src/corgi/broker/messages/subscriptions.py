@@ -20,7 +20,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.core.delivery.limits import CREDIT_MAX, SUBSCRIPTIONS_MAX
 from corgi.core.delivery.pushes import Pushes
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.messages import Credit, Subscribe, SubscribeReply, Unsubscribe, UnsubscribeReply
 
 CONFIRM_S = 5.0

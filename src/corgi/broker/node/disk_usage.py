@@ -9,8 +9,8 @@ from operator import itemgetter
 
 from corgi.base.ids import SYSTEM_TOPIC_NAMES, TopicId
 from corgi.broker.paxos_groups.group import Group
-from corgi.core.state.catalog import Catalog
-from corgi.core.state.topic_size import partition_size
+from corgi.core.state.metadata.catalog import Catalog
+from corgi.core.state.partitions.topic_size import partition_size
 from corgi.wire.messages import DiskUsage
 
 RECENT_MS = 3_600_000

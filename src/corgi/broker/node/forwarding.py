@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from corgi.base.command import peek_command, split_commands
+from corgi.base.cluster.command import peek_command, split_commands
 from corgi.base.ids import NodeId
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.paxos_groups.context import NodeContext

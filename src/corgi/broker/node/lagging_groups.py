@@ -11,10 +11,10 @@ from itertools import islice
 from corgi.base.ids import Offset
 from corgi.base.limits import IDLE_WORKERS_MS
 from corgi.broker.paxos_groups.group import Group
-from corgi.core.state.catalog import Catalog
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import Settled
+from corgi.core.state.metadata.catalog import Catalog
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
 from corgi.wire.messages import LaggingGroup
 
 BEHIND_MS = 3_600_000  # a group with attached workers holds space only with jobs that are this old

@@ -11,20 +11,20 @@ from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
-from corgi.base.directory import TokenRecord
-from corgi.base.filters import filter_labels
+from corgi.base.auth.directory import TokenRecord
 from corgi.base.ids import FIRST_USER_TOPIC, TopicId
-from corgi.base.letter_topics import slices_in_use
-from corgi.base.part_names import holds_letters
-from corgi.base.topic_settings import LABEL
+from corgi.base.topics.filters import filter_labels
+from corgi.base.topics.letter_topics import slices_in_use
+from corgi.base.topics.part_names import holds_letters
+from corgi.base.topics.topic_settings import LABEL
 from corgi.broker.consumers.classic.group import JOINED_PERCENT, ClassicGroup
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.node.services import Services
 from corgi.broker.service.host import PaxosGroup
-from corgi.core.state.retry_table import NO_RETRIES
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
-from corgi.core.state.unique_names import has_ended
+from corgi.core.state.queues.retry_table import NO_RETRIES
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
+from corgi.core.state.queues.unique_names import has_ended
 
 FEW_SETTINGS = 8  # a topic with no more than these is far from its limits on labels
 

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from corgi.base import directory, filters, letter_topics, queue_controls
 from corgi.base import limits as shared
+from corgi.base.auth import directory
 from corgi.base.errors import Code
+from corgi.base.jobs import queue_controls
 from corgi.base.levels import Level
+from corgi.base.topics import filters, letter_topics
 from corgi.broker.access import letters
 from corgi.broker.consumers import coordinator, record_sizes, share_groups
 from corgi.broker.node import limit_readings as read
@@ -20,19 +22,12 @@ from corgi.broker.node.limit_readings import LedGroup, Reading
 from corgi.broker.node.services import Services
 from corgi.broker.queues.shares import service as shares
 from corgi.broker.service.barriers import META_GROUP
-from corgi.core.state import (
-    cursors,
-    dedup,
-    nodes,
-    schedules,
-    settings,
-    settled,
-    settled_sets,
-    store_ownership,
-    timers,
-    topics,
-    transaction_records,
-)
+from corgi.core.state.atomic import transaction_records
+from corgi.core.state.consumers import cursors
+from corgi.core.state.delays import dedup, schedules, timers
+from corgi.core.state.metadata import nodes, settings, topics
+from corgi.core.state.partitions import store_ownership
+from corgi.core.state.queues import settled, settled_sets
 from corgi.wire.messages import LimitUse
 
 WARNING_PERCENT = 80

@@ -9,16 +9,16 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from corgi.base.cluster.memory import OTHER, USES
 from corgi.base.ids import GroupId
-from corgi.base.memory import OTHER, USES
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.node.node import Node
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.steps import in_steps
-from corgi.core.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import FULL, PIECE, Settled
+from corgi.core.state.partitions.blocks import BLOCK_BATCHES, ENTRY_BYTES
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import FULL, PIECE, Settled
 
 PARTITION_BYTES = 700
 BLOCK_BYTES = 700  # of an index, without its entries

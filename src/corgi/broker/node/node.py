@@ -20,10 +20,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import OpenStore
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import check
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.objects import OpenStore
 from corgi.base.ports import (
     ClientSession,
     Clock,
@@ -70,8 +70,8 @@ from corgi.core.paxos.catalog import PEER_VERSION
 from corgi.core.paxos.messages import PeerMessage
 from corgi.core.paxos.quorum import NOBODY, Members
 from corgi.core.paxos.replica import Replica
-from corgi.core.state.catalog import Catalog
 from corgi.core.state.machine import Machine
+from corgi.core.state.metadata.catalog import Catalog
 from corgi.wire.messages import StatusReply
 
 

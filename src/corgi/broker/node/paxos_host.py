@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.cluster.stop_check import LAG_S_MAX
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import SMALL_ACCEPT_BYTES, UNWRITTEN_BYTES_MAX
 from corgi.base.ports import LogRecord
-from corgi.base.stop_check import LAG_S_MAX
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.links.link import vote_window
 from corgi.broker.paxos_groups.context import NodeContext

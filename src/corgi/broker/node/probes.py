@@ -9,10 +9,8 @@ import math
 from collections.abc import Sequence
 
 from corgi.base import levels
-from corgi.base.formatting import format_bytes, format_duration
-from corgi.base.ids import GroupId, NodeId
-from corgi.base.impairments import Cause, why_blocked
-from corgi.base.stop_check import (
+from corgi.base.cluster.impairments import Cause, why_blocked
+from corgi.base.cluster.stop_check import (
     CATCHING_UP,
     LAG_S_MAX,
     LAG_SLOTS_MAX,
@@ -20,6 +18,8 @@ from corgi.base.stop_check import (
     certificate_blockers,
     stop_blockers,
 )
+from corgi.base.ids import GroupId, NodeId
+from corgi.base.support.formatting import format_bytes, format_duration
 from corgi.broker.node.node import Node
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import NEVER

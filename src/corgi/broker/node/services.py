@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.entries import Entry

@@ -21,7 +21,7 @@ from corgi.broker.service.scopes import Scopes
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.space_use import SpaceUse
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.core.state.catalog import Catalog
+from corgi.core.state.metadata.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 
 

@@ -10,15 +10,15 @@ from collections.abc import Collection
 from functools import partial
 from itertools import islice
 
+from corgi.base.batches.objects import Listed, Span
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
-from corgi.base.objects import Listed, Span
 from corgi.broker.objects import inventory
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import Standing, name_in
 from corgi.broker.paxos_groups.object_cache import ObjectCache
 from corgi.broker.paxos_groups.object_downloads import Fault, Harm, fault_of
-from corgi.core.state.store_ownership import LOST_MAX
+from corgi.core.state.partitions.store_ownership import LOST_MAX
 
 RECHECKED_MAX = 16  # at a time
 UNREADABLE_MAX = 64  # consecutive objects that cannot be read, after which the store counts as failing

@@ -16,14 +16,14 @@ from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
+from corgi.base.batches.objects import Listed, epoch_of, slot_in, was_owned
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, LeaderEpoch, Slot
-from corgi.base.objects import Listed, epoch_of, slot_in, was_owned
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import name_in
 from corgi.broker.objects.inventory import NAMES_PER_STEP, referenced
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.blocks import Dropped
+from corgi.core.state.partitions.blocks import Dropped
 
 ORPHAN_HOLDS = 12
 DELETIONS_MAX = 8  # at a time

@@ -11,10 +11,10 @@ Invariant: the jobs that change the custody run one at a time.
 
 from __future__ import annotations
 
-from corgi.base.command import CommandKind
+from corgi.base.batches.objects import Span, marker_of, record_of
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Slot
-from corgi.base.objects import Span, marker_of, record_of
 from corgi.broker.objects import evidence
 from corgi.broker.objects.evidence import EXPLANATIONS, Record, Standing, cluster_prefix, own_prefix
 from corgi.broker.objects.jobs import Jobs, Requests
@@ -22,8 +22,8 @@ from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.limiter import Limiter
 from corgi.broker.service.waits import write
-from corgi.core.state.offloading import OwnershipChange, encode_change
-from corgi.core.state.store_ownership import NO_RECORD, Ownership
+from corgi.core.state.partitions.offloading import OwnershipChange, encode_change
+from corgi.core.state.partitions.store_ownership import NO_RECORD, Ownership
 
 ROUND_S = 60.0  # of uploads and deletions after one renewal
 CHECK_S = 600.0  # between checks of an idle group; far below the time for which a copy holds its deletions

@@ -12,13 +12,13 @@ from enum import StrEnum
 from itertools import islice
 from typing import NamedTuple
 
+from corgi.base.batches.objects import is_object, name_of, record_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot
-from corgi.base.objects import is_object, name_of, record_of
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.options import NodeOptions
 from corgi.core.state.machine import Machine
-from corgi.core.state.store_ownership import NO_RECORD
+from corgi.core.state.partitions.store_ownership import NO_RECORD
 
 GROUPS_ASKED = 3  # for their evidence about a location
 WITNESS_PARTITIONS = 2  # whose oldest and newest objects are looked for

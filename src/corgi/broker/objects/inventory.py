@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from corgi.base.batches.objects import Listed, folder_of, is_intact
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
-from corgi.base.objects import Listed, folder_of, is_intact
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import name_in
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.paxos_groups.object_downloads import Fault, fault_of
-from corgi.core.state.blocks import Dropped, objects_in
+from corgi.core.state.partitions.blocks import Dropped, objects_in
 
 NAMES_PER_STEP = 1_000
 TRANSFERS_MAX = 4  # whole objects at a time

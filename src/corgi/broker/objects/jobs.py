@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
+from corgi.base.batches.objects import Listed, ObjectStore, Span
 from corgi.base.errors import CorgiError
-from corgi.base.objects import Listed, ObjectStore, Span
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import end_of_iteration, failure_of

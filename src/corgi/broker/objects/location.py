@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import META, GroupId
 from corgi.broker.objects.reach import Probe
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
-from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET
-from corgi.core.state.nodes import encode_changes, settings_change, unchanged_since
+from corgi.core.state.metadata.cluster_settings import STORE_LOCATION, STORE_TARGET
+from corgi.core.state.metadata.nodes import encode_changes, settings_change, unchanged_since
 from corgi.core.state.outcomes import Outcome
 
 SUBMIT_S = 5.0

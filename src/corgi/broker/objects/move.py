@@ -12,17 +12,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from corgi.base.batches.objects import folder_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
-from corgi.base.objects import folder_of
 from corgi.broker.objects import evidence, inventory
 from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.paxos_groups.object_downloads import Fault, Harm
 from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.blocks import Dropped
-from corgi.core.state.store_ownership import NO_RECORD
+from corgi.core.state.partitions.blocks import Dropped
+from corgi.core.state.partitions.store_ownership import NO_RECORD
 
 RECORDED_BATCHES = 16  # between two records of the progress
 LAST_PASS_OBJECTS = 32

@@ -12,9 +12,9 @@ from functools import partial
 from typing import NamedTuple
 
 from corgi.base import levels
+from corgi.base.batches.objects import Reach, marker_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.objects import Reach, marker_of
 from corgi.broker.objects.evidence import check_place, cluster_prefix, has_evidence
 from corgi.broker.objects.jobs import Jobs, Requests
 from corgi.broker.paxos_groups.object_stores import ObjectStores
@@ -22,7 +22,7 @@ from corgi.broker.peers.store_reach import StoreReach
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.core.state.machine import Machine
-from corgi.core.state.offloading import may_use_objects, uses_objects
+from corgi.core.state.partitions.offloading import may_use_objects, uses_objects
 
 PROBE_S = 600.0
 UNPROVEN_PROBE_S = 10.0  # before the first upload, when the marker may have gone into an unmounted folder

@@ -7,9 +7,9 @@ from functools import partial
 from itertools import islice
 from typing import TypeVar
 
+from corgi.base.batches.objects import marker_of
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Slot
-from corgi.base.objects import marker_of
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import admin_only

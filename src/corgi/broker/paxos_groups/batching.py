@@ -8,7 +8,7 @@ Invariant: merging does not reorder. A command submitted after a batch is queued
 
 from __future__ import annotations
 
-from corgi.base.command import encode_append, encode_data
+from corgi.base.cluster.command import encode_append, encode_data
 from corgi.base.ids import TopicId
 from corgi.base.limits import KIB
 from corgi.broker.service.host import AppendReceiver

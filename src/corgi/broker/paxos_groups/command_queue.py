@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Generic, TypeVar
 
-from corgi.base.command import Buffer, CommandKind, is_atomic, iter_data, peek_command
+from corgi.base.cluster.command import Buffer, CommandKind, is_atomic, iter_data, peek_command
 
 T = TypeVar("T")
 PartitionKey = tuple[int, int]  # topic and partition

@@ -25,7 +25,7 @@ from corgi.broker.paxos_groups.group import Group
 from corgi.broker.service.changes import GroupChanges
 from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.scopes import Owner, Scopes
-from corgi.core.state.catalog import Catalog
+from corgi.core.state.metadata.catalog import Catalog
 
 EVENTS_MAX = 1000
 META_GROUP = GroupId(0)  # the Paxos group that hosts `__meta`

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from corgi.base.command import Buffer, peek_command
+from corgi.base.cluster.command import Buffer, peek_command
 from corgi.base.ids import Ballot, Origin
 from corgi.base.limits import PENDING_BYTES_MAX
 from corgi.broker.paxos_groups.command_queue import CommandQueue

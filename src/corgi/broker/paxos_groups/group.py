@@ -11,9 +11,9 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from corgi.base import levels
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Slot
 from corgi.base.levels import Level
-from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.paxos_groups.backlog import Backlog
 from corgi.broker.paxos_groups.forwarded import ForwardedCommands
 from corgi.broker.paxos_groups.proposals import Proposals

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base.replica_sets import ReplicaSet
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.core.paxos.quorum import NOBODY, Members
 

@@ -16,10 +16,10 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple, Protocol
 
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import ObjectStore, is_object
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
-from corgi.base.objects import ObjectStore, is_object
 from corgi.base.ports import Clock
 from corgi.base.wake import NO_WAKE
 from corgi.broker.paxos_groups.object_downloads import Arrival, Download, Fault, Harm

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corgi.base.batches.objects import ObjectStore, name_of
 from corgi.base.ids import GroupId, Slot
-from corgi.base.objects import ObjectStore, name_of
 from corgi.broker.paxos_groups.object_downloads import Fault
 from corgi.broker.paxos_groups.object_stores import ObjectStores
 from corgi.broker.service.host import ServiceHost

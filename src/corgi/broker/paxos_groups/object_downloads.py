@@ -7,10 +7,10 @@ from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
 
+from corgi.base.batches.object_blocks import decode_table, join_block
+from corgi.base.batches.objects import ObjectStore, Span, is_intact
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
-from corgi.base.object_blocks import decode_table, join_block
-from corgi.base.objects import ObjectStore, Span, is_intact
 from corgi.broker.paxos_groups.object_parts import Head, block_part, head_size, object_of
 
 

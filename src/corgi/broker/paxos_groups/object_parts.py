@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from corgi.base.batches.object_blocks import ObjectBlock
 from corgi.base.ids import GroupId, Slot
-from corgi.base.object_blocks import ObjectBlock
 
 _OBJECT_MASK = (1 << 64) - 1
 _BLOCK_SHIFT = 64

@@ -12,15 +12,15 @@ from math import exp
 from operator import attrgetter
 from typing import NamedTuple, TypeVar, cast
 
+from corgi.base.batches.object_blocks import HEAD_BYTES
+from corgi.base.batches.objects import CHUNK_AT, is_object
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
-from corgi.base.object_blocks import HEAD_BYTES
-from corgi.base.objects import CHUNK_AT, is_object
 from corgi.base.ports import Clock
 from corgi.broker.paxos_groups.object_cache import AHEAD_OBJECTS, ObjectCache
 from corgi.broker.paxos_groups.object_downloads import Download
 from corgi.broker.paxos_groups.object_parts import Head, block_number, block_part, head_part
 from corgi.core.delivery.ports import AppliedLog, BatchEntry
-from corgi.core.state.index import Entry
+from corgi.core.state.partitions.index import Entry
 
 AHEAD_SHARE = 1 / 2  # of the cache, for all readers together
 AHEAD_FACTOR = 8  # times the bytes that a reader has read in about the last RECENT_S

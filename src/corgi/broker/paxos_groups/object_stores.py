@@ -14,13 +14,13 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from corgi.base.batches.objects import Listed, ObjectStore, OpenStore, Span
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.base.objects import Listed, ObjectStore, OpenStore, Span
 from corgi.base.ports import Clock
 from corgi.base.wake import NO_WAKE
 from corgi.broker.service.scopes import Bind, unbound
-from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET
+from corgi.core.state.metadata.cluster_settings import STORE_LOCATION, STORE_TARGET
 
 REQUEST_S = 5.0
 SLOWEST_BYTES_PER_S = 1 * MIB  # the transfer at this rate is added to REQUEST_S

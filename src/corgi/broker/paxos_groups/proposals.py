@@ -21,8 +21,8 @@ from math import inf
 from operator import attrgetter
 
 from corgi.base import errors
-from corgi.base.batch import HEADER_BYTES, parse_header
-from corgi.base.command import (
+from corgi.base.batches.batch import HEADER_BYTES, parse_header
+from corgi.base.cluster.command import (
     COMMAND_HEADER_BYTES,
     Body,
     Buffer,

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from corgi.base.command import Buffer, value_crc
+from corgi.base.cluster.command import Buffer, value_crc
 
 
 class Stopwatch:

@@ -13,17 +13,17 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import VALUE_HEADER, Buffer, check_value, same_bytes
+from corgi.base.batches.objects import FIRST_OBJECT
+from corgi.base.cluster.command import VALUE_HEADER, Buffer, check_value, same_bytes
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
-from corgi.base.objects import FIRST_OBJECT
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind, Wal
 from corgi.broker.paxos_groups.object_cache import ObjectCache
 from corgi.broker.service.scopes import Bind, unbound
 from corgi.core.log.slots import NO_CHECKSUM, SlotTable
 from corgi.core.log.space import Space
 from corgi.core.log.tail import TailCache
-from corgi.core.state.blocks import Dropped, Replaced
+from corgi.core.state.partitions.blocks import Dropped, Replaced
 
 Done = Callable[[bytes | CorgiError], None]
 NOWHERE = Position(-1)

@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
+from corgi.base.cluster.impairments import Cause
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
-from corgi.base.impairments import Cause
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_PAUSE_S
 from corgi.base.ports import Clock
 from corgi.broker.peers.data_link import DataLink

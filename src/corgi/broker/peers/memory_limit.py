@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 
+from corgi.base.cluster.memory import OTHER, USE_PREFIX, MemoryReading
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import MIB
-from corgi.base.memory import OTHER, USE_PREFIX, MemoryReading
 from corgi.broker.peers.failure_detector import FailureDetector
 
 RESERVE_SHARE = 0.1  # of the limit

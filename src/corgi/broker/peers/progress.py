@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corgi.base.cluster.impairments import Cause, Impairment
+from corgi.base.cluster.stop_check import LAG_S_MAX
 from corgi.base.ids import GroupId, NodeId
-from corgi.base.impairments import Cause, Impairment
-from corgi.base.stop_check import LAG_S_MAX
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView

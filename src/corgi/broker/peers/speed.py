@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from corgi.base.impairments import Cause
+from corgi.base.cluster.impairments import Cause
 from corgi.base.limits import KIB
 from corgi.core.paxos.node_messages import Speed
 

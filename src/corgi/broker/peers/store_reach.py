@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corgi.base.batches.objects import Reach
 from corgi.base.ids import NodeId
-from corgi.base.objects import Reach
 from corgi.base.ports import Clock
 
 STEADY_S = 3.0  # how long a difference between two nodes must last before leadership follows it

@@ -15,7 +15,7 @@ from hashlib import blake2b
 
 from corgi.base.ids import Offset
 from corgi.broker.queues.workers import Worker
-from corgi.core.state import dedup
+from corgi.core.state.delays import dedup
 
 
 def is_marked(worker: Worker, offset: Offset) -> bool:

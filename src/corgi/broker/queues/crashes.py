@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from corgi.base.ids import Offset
-from corgi.core.state.retry_table import RetryTable
+from corgi.core.state.queues.retry_table import RetryTable
 from corgi.wire.queue_messages import ALONE_FROM_CRASHES, Crashes
 
 

@@ -4,7 +4,7 @@
 2. The jobs are withheld, and workers return those that they have only prefetched.
 3. A job that a consumer still holds is left alone, unless the order takes it. It then stays in flight until its lease
    ends, so its key stays blocked. For a new leader, a timed lease stays in the retry table
-   (``core/state/settled_sets``), and a cancelled session lease is recorded (``steering/cancelled_leases``).
+   (``core/state/queues/settled_sets``), and a cancelled session lease is recorded (``steering/cancelled_leases``).
 4. The end notices are written.
 5. One command settles the jobs and stores their endings in the results topic, unless the group was reset meanwhile.
 
@@ -25,8 +25,8 @@ from typing import NamedTuple, Protocol
 
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, CONSUMER_FENCED, CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
-from corgi.base.offset_ranges import Range, Ranges, contains, difference, ranges_of
-from corgi.base.settlements import Cause, settled_kind
+from corgi.base.jobs.settlements import Cause, settled_kind
+from corgi.base.support.offset_ranges import Range, Ranges, contains, difference, ranges_of
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
@@ -39,8 +39,8 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.core.state.commands import guard_producer_at
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled import RANGES_MAX, Settled
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.queues.settled import RANGES_MAX, Settled
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 
 SPANS_MAX = 5_000  # ranges in one portion; each job in flight splits a range
 NOTICED_MAX = 5_000  # jobs in one portion, if they have to be read

@@ -12,21 +12,21 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from corgi.base.ids import FIRST_USER_TOPIC, Offset, TopicId
-from corgi.base.letter_topics import LetterTopic, letter_topics, slices_in_use, unresolved
-from corgi.base.part_names import bookkeeper
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.letter_topics import LetterTopic, letter_topics, slices_in_use, unresolved
+from corgi.base.topics.part_names import bookkeeper
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import continuing_jobs, is_waiting_suspect
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
 from corgi.broker.service.waiting_jobs import waiting_jobs
-from corgi.core.state.cursors import CursorKey
-from corgi.core.state.ending_ranges import Reason
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.consumers.cursors import CursorKey
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import Settled
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.ending_ranges import Reason
+from corgi.core.state.queues.settled import Settled
 
 STATES = ("ready", "running", "retrying", "waiting", "delayed", "dead")
 FAILING_SCAN_RUNS = 2_000  # bounds one step of a census

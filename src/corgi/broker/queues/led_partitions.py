@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
+from corgi.base.jobs.queue_controls import Controls
+from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import MIB
-from corgi.base.offset_ranges import Range, union
-from corgi.base.queue_controls import Controls
-from corgi.base.settlements import Cause
+from corgi.base.support.offset_ranges import Range, union
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import UnreadableRun
 from corgi.broker.key_index.service import KeyIndexes
@@ -38,9 +38,9 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in, refusal_of
 from corgi.broker.service.steps import STEP, in_steps
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled import RANGES_MAX, Settled, tries_max
-from corgi.core.state.settled_sets import Changes
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.queues.settled import RANGES_MAX, Settled, tries_max
+from corgi.core.state.queues.settled_sets import Changes
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers

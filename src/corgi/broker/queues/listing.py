@@ -11,8 +11,8 @@ from corgi.broker.key_index.census import STEP_POSTINGS, open_counts, open_offse
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.runs import KeyCounter
 from corgi.broker.queues.lookup import RemovalCheck
-from corgi.core.state.settled import Settled, Try
-from corgi.core.state.settlement_records import NO_WAIT
+from corgi.core.state.queues.settled import Settled, Try
+from corgi.core.state.queues.settlement_records import NO_WAIT
 from corgi.wire.queue_messages import QueueInfo
 
 EXACT_POSTINGS = 262_144  # this many messages are always counted, however long it takes

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import parse_header
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.records import iter_batch
@@ -16,7 +16,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 
 Found = dict[Offset, DecodedRecord]
 

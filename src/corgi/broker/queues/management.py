@@ -14,9 +14,9 @@ import msgspec
 from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
+from corgi.base.jobs.queue_controls import NO_CONTROLS, Controls, check_change, with_own_limits
+from corgi.base.jobs.settlements import Cause
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import NO_CONTROLS, Controls, check_change, with_own_limits
-from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
@@ -33,8 +33,8 @@ from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.group_uses import has_offsets, has_other_groups, has_workers_state
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.consumers.group_uses import has_offsets, has_other_groups, has_workers_state
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 from corgi.wire import queue_messages as q
 
 LISTED_RANGES_MAX = 1_000  # of one reply

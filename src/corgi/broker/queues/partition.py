@@ -33,10 +33,10 @@ from corgi.broker.service.scopes import Scope, scoped, work_subject
 from corgi.broker.service.tasks import NoClient
 from corgi.core.delivery.turns import Job, Turn
 from corgi.core.delivery.values import Values
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.reclaim import decided_end
-from corgi.core.state.retry_table import UNORDERED
-from corgi.core.state.settled import Settled
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.reclaim import decided_end
+from corgi.core.state.queues.retry_table import UNORDERED
+from corgi.core.state.queues.settled import Settled
 
 DISPATCHER = "dispatcher"  # the name of a partition's scope
 ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step

@@ -17,10 +17,10 @@ from itertools import count, islice
 
 from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
+from corgi.base.jobs.queue_controls import CONCURRENCY_MAX, ControlChange
+from corgi.base.jobs.settlements import LEASE_EXPIRED
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
-from corgi.base.settlements import LEASE_EXPIRED
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
@@ -38,10 +38,10 @@ from corgi.broker.service.scopes import scoped
 from corgi.broker.service.service import Service
 from corgi.core.delivery.limits import FRAME_BATCHES
 from corgi.core.delivery.turns import Turn
-from corgi.core.state.group_uses import check_first_worker, has_workers_state
+from corgi.core.state.consumers.group_uses import check_first_worker, has_workers_state
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled import LOCKS_FACTOR
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.queues.settled import LOCKS_FACTOR
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
 REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this

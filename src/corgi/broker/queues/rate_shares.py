@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.queue_controls import interval_ms
+from corgi.base.jobs.queue_controls import interval_ms
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.answers import QueryKind

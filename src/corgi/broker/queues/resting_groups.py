@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from corgi.base.limits import KIB, MIB
 from corgi.broker.queues.partition import GroupConsumers, Partition
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settlement_records import SettledKey
 
 REST_MIN_S = 5.0  # a shorter rest is a pause between two polls
 REST_MAX_S = 600.0

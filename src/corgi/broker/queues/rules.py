@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Operation
-from corgi.base.offset_ranges import ranges_of
-from corgi.base.part_names import dead_topic
+from corgi.base.support.offset_ranges import ranges_of
+from corgi.base.topics.part_names import dead_topic
 from corgi.broker.access.appends import may_append_all
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, detail

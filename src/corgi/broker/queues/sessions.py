@@ -20,8 +20,8 @@ from typing import Any, Protocol, cast
 
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import Offset
+from corgi.base.jobs.settlements import NO_ATTEMPTS_LEFT, Verdict
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import NO_ATTEMPTS_LEFT, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in
 from corgi.broker.key_index.index import KeyIndex
@@ -38,9 +38,9 @@ from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
-from corgi.core.state.group_uses import check_first_worker, has_workers_state
+from corgi.core.state.consumers.group_uses import check_first_worker, has_workers_state
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 from corgi.wire import queue_messages as q
 
 CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time

@@ -18,12 +18,12 @@ from math import inf
 from typing import Protocol, cast
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.declarations import Cron, Declaration, Declared, Takeover
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS
+from corgi.base.jobs.declarations import Cron, Declaration, Declared, Takeover
+from corgi.base.jobs.queue_controls import LIMITS
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import LIMITS
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, detail
 from corgi.broker.access.permissions import consumes
@@ -37,8 +37,8 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.core.state.settlement_records import SettledKey, Settlement
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 from corgi.wire.declaration_messages import Declare, DeclareReply
 
 GRACE_S = 5.0  # for a worker of the declaration in force to attach, after its request or after the last one has left

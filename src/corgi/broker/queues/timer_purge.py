@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corgi.base.end_notices import PURGED
 from corgi.base.errors import UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, Offset
-from corgi.base.origin_headers import is_named
+from corgi.base.jobs.end_notices import PURGED
+from corgi.base.jobs.origin_headers import is_named
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.end_notices import EndNotices, Notice
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise
 from corgi.core.state.commands import guard_timers_at
-from corgi.core.state.group_uses import has_other_groups
-from corgi.core.state.timers import encode_ended
+from corgi.core.state.consumers.group_uses import has_other_groups
+from corgi.core.state.delays.timers import encode_ended
 from corgi.wire.delay_bounds import SHARED_TIMERS
 
 CANCELLED_TOGETHER = 500  # timers in one command

@@ -28,8 +28,8 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.reclaim import decided_end
-from corgi.core.state.settled import Settled
+from corgi.core.state.partitions.reclaim import decided_end
+from corgi.core.state.queues.settled import Settled
 from corgi.wire.queue_messages import FindHotQueues, FindHotQueuesReply, HotQueue
 
 CHECK_S = 0.5

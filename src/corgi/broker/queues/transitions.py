@@ -9,8 +9,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
-from corgi.base.settlements import Verdict
-from corgi.core.state.settlement_records import NO_WAIT, SUSPECT
+from corgi.base.jobs.settlements import Verdict
+from corgi.core.state.queues.settlement_records import NO_WAIT, SUSPECT
 
 
 class State(Enum):

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
-from corgi.base.declarations import Declaration
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
+from corgi.base.jobs.declarations import Declaration
+from corgi.base.jobs.settlements import Verdict
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import Verdict
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import holder_number
@@ -20,7 +20,7 @@ from corgi.broker.queues.transitions import State, is_exhausted, transition
 from corgi.broker.service.scopes import scoped
 from corgi.core.delivery.limits import FRAME_BATCHES, QUANTUM_BYTES
 from corgi.core.delivery.turns import Turn
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 from corgi.wire.queue_bounds import ROOM_MAX, SLEEP_SESSIONS_MAX
 from corgi.wire.queue_messages import Continuing, Taken, WorkEnded
 

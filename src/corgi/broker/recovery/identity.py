@@ -28,7 +28,7 @@ from enum import StrEnum
 
 import msgspec
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind

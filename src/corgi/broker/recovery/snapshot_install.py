@@ -18,7 +18,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import KIB
@@ -42,7 +42,7 @@ from corgi.core.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader,
 from corgi.core.paxos.messages import Learn
 from corgi.core.paxos.node_messages import AskSnapshot, SnapshotOffer, SnapshotPart
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 PART_BYTES = 256 * KIB
 PARTS_MAX = 4  # in flight at once

@@ -7,7 +7,7 @@ to use the batch's maximum timestamp for each record. The size stays the same.
 
 from __future__ import annotations
 
-from corgi.base.command import (
+from corgi.base.cluster.command import (
     COMMAND_HEADER,
     COMMAND_HEADER_BYTES,
     FENCE,

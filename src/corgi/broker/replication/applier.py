@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from corgi.base import levels
-from corgi.base.command import Buffer, CommandKind, iter_commands, writer_of
+from corgi.base.cluster.command import Buffer, CommandKind, iter_commands, writer_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext

@@ -10,7 +10,7 @@ A node never forwards a fenced command (``service.fence``), but that alone does 
 from __future__ import annotations
 
 from corgi.base import levels
-from corgi.base.command import FENCE, FLAG_FENCED, Buffer
+from corgi.base.cluster.command import FENCE, FLAG_FENCED, Buffer
 from corgi.base.ids import Ballot
 from corgi.base.levels import Level
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group

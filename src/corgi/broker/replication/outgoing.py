@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from operator import attrgetter
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import DISK_FULL, NO_QUORUM, TIMEOUT
 from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX

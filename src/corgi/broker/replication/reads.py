@@ -20,7 +20,7 @@ from math import inf
 from typing import NamedTuple
 
 from corgi.base import errors
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot
 from corgi.base.limits import FORWARD_RETRY_S
 from corgi.broker.paxos_groups.context import META_GROUP, NodeContext

@@ -13,7 +13,7 @@ Invariant: the Accepts to one peer leave in their order, and before any later me
 
 from __future__ import annotations
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.limits import ROUND_BYTES_MAX, SMALL_ACCEPT_BYTES
 from corgi.base.ports import Message

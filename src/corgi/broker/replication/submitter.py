@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 
 from corgi.base import errors, levels
-from corgi.base.command import Body, CommandKind, encode_append
+from corgi.base.cluster.command import Body, CommandKind, encode_append
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
 from corgi.broker.paxos_groups.context import NodeContext

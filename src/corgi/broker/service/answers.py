@@ -16,11 +16,11 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from corgi.base.command import Buffer
-from corgi.base.decoding import decode_or_none
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, NOT_LEADER, OK, OVERLOADED, UNSETTLED, CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import KIB, MIB
+from corgi.base.support.decoding import decode_or_none
 from corgi.broker.service.bounds import TIMEOUT_S_MAX
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.peer_handlers import PeerHandlers

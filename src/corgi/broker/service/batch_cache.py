@@ -6,13 +6,13 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, Offset
-from corgi.base.job_headers import expiry_of, retried_for
+from corgi.base.jobs.job_headers import expiry_of, retried_for
 from corgi.base.records import OpenBatch, iter_batch
-from corgi.core.state.index import Entry
+from corgi.core.state.partitions.index import Entry
 
 ENTRY_BYTES = 1024  # what a cached batch costs besides its records
 FEW_RECORDS = 32  # decoding this many costs about as much as cutting one out of a cached batch

@@ -12,15 +12,15 @@ from bisect import bisect_left
 from collections import OrderedDict
 from functools import partial
 
-from corgi.base.batch import HEADER_BYTES
-from corgi.base.chunks import Directory
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import HEADER_BYTES
+from corgi.base.batches.chunks import Directory
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot, TopicId
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 
 CACHE_BYTES = 8 * MIB
 READ_BYTES_PER_S = 4 * MIB

@@ -16,17 +16,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import DecodedRecord
-from corgi.base.compression import CODEC_NAMES
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.batches.compression import CODEC_NAMES
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_placeholder, read_batch
 from corgi.broker.service.dates import required
 from corgi.broker.service.expiring_cache import ExpiringCache
-from corgi.core.state.timers import encode_split, timer_record
+from corgi.core.state.delays.timers import encode_split, timer_record
 
 DELIVER_AT = "corgi-deliver-at"
 DELAY_MS = "corgi-delay-ms"

@@ -16,7 +16,7 @@ from corgi.core.delivery.ports import ObjectParts, ReadCachedValue, ReadValue
 from corgi.core.delivery.pushes import Pushes
 from corgi.core.delivery.turns import Job, Schedule
 from corgi.core.delivery.values import Values
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.messages import Deliver, SubscriptionEnded
 
 

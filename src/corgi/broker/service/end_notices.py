@@ -1,4 +1,4 @@
-"""Writing end notices (``base/end_notices``), from which task frameworks learn that a job will not run.
+"""Writing end notices (``base/jobs/end_notices``), from which task frameworks learn that a job will not run.
 
 The caller awaits the notices, and then ends the jobs. After a failure in between, a job has a notice although it has
 not ended, and a second one once the request is repeated. Readers allow for both. A submitted job also gets a record in
@@ -12,27 +12,27 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base import dead_letters, job_results
-from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.compression import PORTABLE_CODEC
-from corgi.base.end_notices import CANCELLED, SOURCE_LABEL, notice_of
+from corgi.base.batches.compression import PORTABLE_CODEC
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, DISK_FULL, OK, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
+from corgi.base.jobs import dead_letters, job_results
+from corgi.base.jobs.end_notices import CANCELLED, SOURCE_LABEL, notice_of
 from corgi.base.limits import MIB
-from corgi.base.part_names import default_ended_topic
 from corgi.base.records import RecordFields
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.job_reader import JobReader, TimerReader
 from corgi.broker.service.waits import Deadline, submit
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.catalog import Catalog
 from corgi.core.state.commands import guard_producer_at
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.delays.timer_keys import public_id
+from corgi.core.state.metadata.catalog import Catalog
+from corgi.core.state.metadata.topics import Topic
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.timer_keys import public_id
-from corgi.core.state.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
 
 COMMAND_NOTICES_MAX = 200
 STEP_ENDINGS = 2_000  # encoded in one step

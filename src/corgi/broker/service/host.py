@@ -10,21 +10,21 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from corgi.base.command import Body, CommandKind
+from corgi.base.cluster.command import Body, CommandKind
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import Ballot, Elapsed, GroupId, LeaderEpoch, NodeId, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
-from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.changes import GroupChanges
 from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
-from corgi.core.state.catalog import Catalog
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Machine
+from corgi.core.state.metadata.catalog import Catalog
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.index import PartitionLog
 
 
 class AppendReceiver(Protocol):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.records import RecordFields, iter_batch
@@ -15,9 +15,9 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import end_of_iteration
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.timer_parts import position_of
-from corgi.core.state.timers import head_of, message_of
+from corgi.core.state.delays.timer_parts import position_of
+from corgi.core.state.delays.timers import head_of, message_of
+from corgi.core.state.partitions.index import PartitionLog
 
 
 class StoredTimer(NamedTuple):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 KEEP_MS = 60_000
 

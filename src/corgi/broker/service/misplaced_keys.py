@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from corgi.base.ids import TopicId
-from corgi.base.partitioners import PARTITIONERS, partition_of
+from corgi.base.topics.partitioners import PARTITIONERS, partition_of
 from corgi.broker.service.host import ServiceHost
 from corgi.wire.messages import MisplacedKeys
 

@@ -11,8 +11,8 @@ from corgi.base.ids import EVENTS, GroupId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
+from corgi.core.state.metadata.producer_names import encode_name
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.producer_names import encode_name
 
 GROUP = GroupId(0)
 PATIENCE_S = 30.0

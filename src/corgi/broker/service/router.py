@@ -14,14 +14,14 @@ from typing import NamedTuple, Protocol
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
-from corgi.base.part_names import holds_letters, source_of_letters
-from corgi.base.partitioners import KeyedPartitions
-from corgi.base.setting_values import UNLIMITED
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.part_names import holds_letters, source_of_letters
+from corgi.base.topics.partitioners import KeyedPartitions
+from corgi.base.topics.setting_values import UNLIMITED
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.service.host import ServiceHost, log_in, replicas_of
 from corgi.broker.service.service import Service
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.topics import Topics
+from corgi.core.state.metadata.topics import Topics
+from corgi.core.state.partitions.index import PartitionLog
 
 IDS_AHEAD_MAX = 100_000  # an id this far above the known ones cannot be a topic that is merely new
 ROUTES_MAX = 100_000

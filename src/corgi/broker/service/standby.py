@@ -11,13 +11,13 @@ from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from functools import lru_cache
 
-from corgi.base import mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.mirroring import mirrors
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.patterns import compile_pattern
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settlement_records import SettledKey
 
 PRIMARY_GROUP = (
     "the topic is a standby, so the jobs of this consumer group run in the primary cluster until it is promoted; to "

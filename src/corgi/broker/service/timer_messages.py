@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY
 from corgi.base.records import read_batch
 from corgi.broker.service.host import PaxosGroup
 from corgi.core.delivery.values import Values, Waiter
-from corgi.core.state.timer_parts import SplitBatch, whole_id_of
-from corgi.core.state.timer_table import Timer
-from corgi.core.state.timers import message_of
+from corgi.core.state.delays.timer_parts import SplitBatch, whole_id_of
+from corgi.core.state.delays.timer_table import Timer
+from corgi.core.state.delays.timers import message_of
 
 
 class TimerMessages:

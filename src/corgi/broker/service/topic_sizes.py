@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from math import inf
 
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_bytes
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.support.formatting import format_bytes
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
-from corgi.core.state.topic_size import Size, partition_size, timers_size
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.topic_size import Size, partition_size, timers_size
 from corgi.wire.messages import TopicSize
 
 WARNING_SHARE = 0.8  # of the limit, from which the status lists a topic

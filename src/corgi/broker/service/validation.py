@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from math import inf
 
-from corgi.base.batch import ATTRIBUTE_CODEC, BatchHeader, check_batch, parse_header
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, BatchHeader, check_batch, parse_header
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
-from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import check_job_headers, long_key
+from corgi.base.jobs.job_headers import check_job_headers, long_key
 from corgi.base.limits import HEADERS_MAX, JOB_HEADERS_MAX, JOB_KEY_BYTES_MAX
-from corgi.base.partitioners import PARTITIONERS, KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.full_topics import is_needed_to_shrink
+from corgi.base.topics.partitioners import PARTITIONERS, KeyedPartitions
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.service.delay_headers import check_undelayed
 from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.service.router import PartitionRoute, TimestampBounds
-from corgi.core.state.spooled import was_stored
+from corgi.core.state.partitions.spooled import was_stored
 
 NO_TIMESTAMP = -1
 

@@ -8,8 +8,8 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import Range
-from corgi.core.state.settled import Settled
+from corgi.base.support.offset_ranges import Range
+from corgi.core.state.queues.settled import Settled
 
 
 class Waiting(NamedTuple):

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import takewhile
 from typing import TypeVar, cast
 
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.ids import Ballot, GroupId
 from corgi.base.ports import ClientSession

@@ -2,7 +2,7 @@
 
 All waiting requests become one write and one sync. The oldest file is read, proposed one command at a time, and
 deleted. Progress within a file is not stored: after a restart the file is proposed again, and the partitions drop the
-duplicates (``state.spooled``).
+duplicates (``state.partitions.spooled``).
 
 Invariant: a request is answered only when it is durable. A file is deleted only when all its batches have an outcome.
 """
@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from corgi.base import errors
-from corgi.base.batch import parse_header
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import SpoolFiles, SpoolName

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import groupby
 
-from corgi.base.batch import check_batch
+from corgi.base.batches.batch import check_batch
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.limits import MIB
@@ -25,7 +25,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_writable, is_resend
 from corgi.broker.spool.group_spool import GroupSpool, Result
 from corgi.core.log.spool import Entry
-from corgi.core.state.spooled import may_be_spooled
+from corgi.core.state.partitions.spooled import may_be_spooled
 from corgi.wire.messages import ErrorReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 

@@ -25,7 +25,7 @@ Invariant: everything that a node accepts while its disk is full fits in its exi
 
 from __future__ import annotations
 
-from corgi.base.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
+from corgi.base.cluster.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from corgi.base.command import Buffer, check_value
+from corgi.base.cluster.command import Buffer, check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB, MIB, VALUE_BYTES_MAX

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 from corgi.base import levels
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.levels import Level
@@ -48,8 +48,8 @@ from corgi.core.log.snapshot import (
     storable,
 )  # fmt: skip
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot import Capture
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 PIECE_BYTES = 512 * KIB  # per write; limits the time spent in one iteration
 PIECE_SECTIONS = 64

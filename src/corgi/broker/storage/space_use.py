@@ -12,18 +12,18 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from corgi.base import dead_letters
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, parse_header
-from corgi.base.command import Buffer, CommandKind, decode_data
+from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, parse_header
+from corgi.base.cluster.command import Buffer, CommandKind, decode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, FIRST_USER_TOPIC, TRANSACTIONS, TopicId
-from corgi.base.job_headers import FOLLOWS, RETRY_OF
-from corgi.base.job_results import source_of
-from corgi.base.part_names import is_batches_name
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.job_headers import FOLLOWS, RETRY_OF
+from corgi.base.jobs.job_results import source_of
 from corgi.base.records import iter_batch
-from corgi.core.state.catalog import Catalog
-from corgi.core.state.mirrored import holds_batches
-from corgi.core.state.timers import message_of
+from corgi.base.topics.part_names import is_batches_name
+from corgi.core.state.delays.timers import message_of
+from corgi.core.state.metadata.catalog import Catalog
+from corgi.core.state.mirroring.mirrored import holds_batches
 
 _COPIES = (CommandKind.MIRRORED, CommandKind.COPIED_JOBS)  # their bodies are a table, and then any batches
 _WITH_MESSAGES = (CommandKind.CHUNKED, CommandKind.COMPACTED, CommandKind.SPOOLED)

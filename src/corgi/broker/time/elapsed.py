@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base import levels
-from corgi.base.command import ANY_WRITER, PASSED_MS_MAX, Buffer, encode_value, writer_of
+from corgi.base.cluster.command import ANY_WRITER, PASSED_MS_MAX, Buffer, encode_value, writer_of
 from corgi.base.ids import Elapsed, GroupId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from functools import partial
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.group import Group
-from corgi.core.state.dedup import SWEEP
+from corgi.core.state.delays.dedup import SWEEP
 from corgi.core.state.machine import Machine
-from corgi.core.state.unique_names import has_ended
+from corgi.core.state.queues.unique_names import has_ended
 
 TICK_S = 5.0  # while a lease, a backoff, a deduplication window or a transaction is pending
 SLOW_TICK_S = 600.0  # otherwise; for the expiry of producers and tombstones, which takes days

@@ -16,7 +16,7 @@ from math import inf
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.base.wake import NO_WAKE
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.time.readings import Reading, agree, bounds, latest_confirmed, latest_date

@@ -17,13 +17,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corgi.base import errors
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, Offset, TopicId
-from corgi.base.job_results import SOURCE_LABEL
-from corgi.base.part_names import source_of_letters, source_of_results
-from corgi.base.topic_names import check_topic_name
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.jobs.job_results import SOURCE_LABEL
+from corgi.base.topics.part_names import source_of_letters, source_of_results
+from corgi.base.topics.topic_names import check_topic_name
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.base.wake import Wake
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -36,13 +36,11 @@ from corgi.broker.topics.growth import check_growth
 from corgi.broker.topics.propagation import Propagation
 from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.core.paxos.node_messages import GroupLoad
-from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
 from corgi.core.state.commands import guard_topic_absent, guard_topic_at
-from corgi.core.state.declared_settings import UNDECLARED, SettingsChange, declaration_after
-from corgi.core.state.freeze import check_frozen_change
-from corgi.core.state.local_retention import changed_settings
-from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settings import (
+from corgi.core.state.metadata.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
+from corgi.core.state.metadata.declared_settings import UNDECLARED, SettingsChange, declaration_after
+from corgi.core.state.metadata.local_retention import changed_settings
+from corgi.core.state.metadata.settings import (
     check_compatible,
     check_copy_change,
     check_filters,
@@ -53,7 +51,7 @@ from corgi.core.state.settings import (
     check_settings,
     check_size_limits,
 )
-from corgi.core.state.topics import (
+from corgi.core.state.metadata.topics import (
     Topic,
     TopicRecord,
     Topics,
@@ -61,6 +59,8 @@ from corgi.core.state.topics import (
     encode_topic_record,
     family_anchor,
 )
+from corgi.core.state.mirroring.freeze import check_frozen_change
+from corgi.core.state.outcomes import Outcome
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo, TopicReply
 
 TIMEOUT_S_MAX = 600.0

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from typing import NamedTuple, TypeAlias
 
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
-from corgi.base.chunks import ChunkBuilder, Directory, Provenance
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.batches.chunks import ChunkBuilder, Directory, Provenance
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.topics.chunk_plan import Run
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 
 READ_BYTES_MAX = MIB  # of the values that are read together, unless one is larger
 READ_VALUES_MAX = 256

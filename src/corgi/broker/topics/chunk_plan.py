@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.chunks import SPAN_MAX
+from corgi.base.batches.chunks import SPAN_MAX
 from corgi.base.ids import Offset
 from corgi.base.limits import KIB
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.options import NodeOptions
-from corgi.core.state.chunking import ENTRIES_MAX, chunkable_count
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.chunking import ENTRIES_MAX, chunkable_count
+from corgi.core.state.partitions.index import PartitionLog
 
 TINY_BYTES = 2 * KIB  # the average batch of a run that is due at once is smaller
 SKIPPED_MAX = 256  # entries that one call passes over

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot, GroupId, Slot
 from corgi.broker.service.changes import revision_of
@@ -28,8 +28,8 @@ from corgi.broker.service.waits import submit
 from corgi.broker.topics.chunk_pass import Copy, Provenances, copy_runs
 from corgi.broker.topics.chunk_plan import Progress, Run, next_run
 from corgi.broker.topics.copying import ReadMany, run_copying
-from corgi.core.state.chunking import encode_chunked
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.chunking import encode_chunked
+from corgi.core.state.partitions.index import PartitionLog
 
 PASS_CHUNKS = 8  # the runs of one pass are as large as this many chunks
 PASS_ENTRIES = 16_384

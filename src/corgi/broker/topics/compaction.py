@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from corgi.base import errors, levels
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Elapsed, Offset, Slot, TopicId
 from corgi.base.limits import KIB
@@ -34,8 +34,10 @@ from corgi.broker.service.service import Service
 from corgi.broker.topics.compaction_plan import Work, due, due_at_once, has_waited
 from corgi.broker.topics.tombstone_check import TombstoneCheck
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.chunk_rewrites import ChunkRewrite
-from corgi.core.state.compaction import (
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.chunk_rewrites import ChunkRewrite
+from corgi.core.state.partitions.compaction import (
     CHANGES_MAX,
     COMMAND_BYTES,
     ENTRIES_MAX,
@@ -46,9 +48,7 @@ from corgi.core.state.compaction import (
     outcomes,
     survivors,
 )
-from corgi.core.state.index import Entry, PartitionLog
-from corgi.core.state.outcomes import Outcome
-from corgi.core.state.topics import Topic
+from corgi.core.state.partitions.index import Entry, PartitionLog
 
 PARTITIONS_PER_LOOK = 200
 STEP_BYTES = 48 * KIB  # about a millisecond of work with small records

@@ -8,12 +8,12 @@ from corgi.base import levels
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Offset
 from corgi.base.levels import Level
 from corgi.base.limits import KIB
-from corgi.base.setting_values import integer
+from corgi.base.topics.setting_values import integer
 from corgi.core.delivery.committed import readable_end
-from corgi.core.state.compaction import (
+from corgi.core.state.partitions.compaction import (
     horizon_due,
 )
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.timeline import UNKNOWN, Timeline
 
 TIMERS_BYTES_MIN = 256 * KIB  # of new timers before a pass; each may keep a whole value on disk

@@ -1,11 +1,11 @@
-"""Setting and removing the filters of consumer groups, which are labels of their topics (``base/filters``)."""
+"""Setting and removing the filters of consumer groups, which are labels of their topics (``base/topics/filters``)."""
 
 from __future__ import annotations
 
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError, error_from_number
-from corgi.base.filters import FILTER_LABEL
 from corgi.base.ports import ClientSession
+from corgi.base.topics.filters import FILTER_LABEL
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail

@@ -11,11 +11,11 @@ from __future__ import annotations
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.part_names import letter_stems, source_of_letters
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.part_names import letter_stems, source_of_letters
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.service.queries import Queries
 from corgi.broker.topics.offsets import END, PLACES, START, OffsetQuery, Wanted
-from corgi.core.state.topics import Topic, Topics
+from corgi.core.state.metadata.topics import Topic, Topics
 
 _GUIDE = 'see "Add partitions" in docs/guides/topics.md'
 

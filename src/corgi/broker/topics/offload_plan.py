@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.chunks import SPAN_MAX
+from corgi.base.batches.chunks import SPAN_MAX
 from corgi.base.ids import Offset
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.topics.chunk_plan import Run
-from corgi.core.state.chunking import ENTRIES_MAX, chunkable_count
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.chunking import ENTRIES_MAX, chunkable_count
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.timeline import Timeline
 
 PATIENCE_S_MIN = 5.0

@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from corgi.base.chunks import directory_of
-from corgi.base.command import CommandKind
+from corgi.base.batches.chunks import directory_of
+from corgi.base.batches.object_blocks import BLOCKS_PER_OBJECT, encode_table
+from corgi.base.batches.objects import FIRST_OWNED_SERIAL, SERIAL_RANGE, encode_object, name_of, object_slot
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-from corgi.base.object_blocks import BLOCKS_PER_OBJECT, encode_table
-from corgi.base.objects import FIRST_OWNED_SERIAL, SERIAL_RANGE, encode_object, name_of, object_slot
 from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.objects.steward import Steward
 from corgi.broker.paxos_groups.values import Values
@@ -31,8 +31,8 @@ from corgi.broker.service.waits import failure_of, in_turns, submit
 from corgi.broker.topics.chunk_pass import Copy, Provenances, copy_runs
 from corgi.broker.topics.copying import run_copying
 from corgi.broker.topics.offload_plan import Due, due_batches, patience_s
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.offloading import OUTDATED, Offloaded, encode_offloaded, may_use_objects
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.offloading import OUTDATED, Offloaded, encode_offloaded, may_use_objects
 
 CHECK_S = 1.0
 UPLOADS_MAX = 2  # of one node at a time

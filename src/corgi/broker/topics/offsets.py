@@ -32,7 +32,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, for_each
 from corgi.broker.topics.compaction_plan import dirty_ratio
 from corgi.broker.topics.time_lookups import Found, TimeLookups
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.messages import ListOffsets, ListOffsetsReply
 
 END = -1

@@ -13,7 +13,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 QUERY_S = 1.0  # the timeout of a query to Paxos groups hosted elsewhere
 QUERY_AGAIN_S = 0.02

@@ -20,20 +20,20 @@ from collections.abc import Generator, Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-from corgi.base.chunks import chunk_at
-from corgi.base.command import DATA_HEADER, Buffer, CommandKind, iter_commands
+from corgi.base.batches.chunks import chunk_at
+from corgi.base.cluster.command import DATA_HEADER, Buffer, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, Slot
 from corgi.base.limits import KIB
 from corgi.base.records import OpenBatch
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.steps import STEP
-from corgi.core.state.chunk_rewrites import ChunkRewrite
-from corgi.core.state.compaction import CHANGES_MAX, COMMAND_BYTES, ENTRIES_MAX
-from corgi.core.state.index import Entry, PartitionLog
-from corgi.core.state.partition_transactions import PartitionTransactions
-from corgi.core.state.reclaim import Rewrite, SettledByAll, decided_end, declared_sets, encode_reclaim
-from corgi.core.state.settled import FULL, PIECE, PIECE_BITS
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
+from corgi.core.state.partitions.chunk_rewrites import ChunkRewrite
+from corgi.core.state.partitions.compaction import CHANGES_MAX, COMMAND_BYTES, ENTRIES_MAX
+from corgi.core.state.partitions.index import Entry, PartitionLog
+from corgi.core.state.partitions.reclaim import Rewrite, SettledByAll, decided_end, declared_sets, encode_reclaim
+from corgi.core.state.queues.settled import FULL, PIECE, PIECE_BITS
 
 SPARSE = 4  # a value or a range of offsets is sparse if less than one part in this many is live
 WASTE_BYTES_MIN = 4 * KIB  # a move must free at least this much

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Generator
 from functools import partial
 
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
 from corgi.broker.service.futures import Future
@@ -28,10 +28,10 @@ from corgi.broker.service.waits import failure_of, in_turns, submit
 from corgi.broker.topics.reclaim_pass import Progress, Propose, Read, ReclaimPass, first_cancelled
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.reclaim import settled_start
-from corgi.core.state.settled_sets import is_standby
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.reclaim import settled_start
+from corgi.core.state.queues.settled_sets import is_standby
 
 SUBMIT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer

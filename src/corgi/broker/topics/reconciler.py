@@ -12,15 +12,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import check
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.wake import NO_WAKE
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_partition_close, encode_partition_open
+from corgi.core.state.metadata.topics import Topic, Topics
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.topics import Topic, Topics
 
 COMMANDS_IN_FLIGHT = 8  # per Paxos group
 PARTITIONS_PER_TURN = 2_000  # checked per Paxos group in one event loop iteration

@@ -27,7 +27,8 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import (
     CHECKPOINTS,
     DELAY,
@@ -40,15 +41,14 @@ from corgi.base.ids import (
     TopicId,
 )
 from corgi.base.limits import MIB
-from corgi.base.objects import is_object
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.changes import revision_of
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.outcomes import Outcome
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 350  # a check of chunking may share the iteration

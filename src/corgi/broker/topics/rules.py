@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.base.command import Buffer
-from corgi.base.end_notices import SOURCE_LABEL
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, CorgiError
-from corgi.base.filters import filter_labels
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, TopicId
-from corgi.base.part_names import GROUP_LABEL
+from corgi.base.jobs.end_notices import SOURCE_LABEL
+from corgi.base.topics.filters import filter_labels
+from corgi.base.topics.part_names import GROUP_LABEL
 from corgi.broker.access.check import Check, Filtered, Narrowed
 from corgi.broker.access.entries import DETAIL_CHARACTERS_MAX, Entry, NameOf, detail, positions
 from corgi.wire import messages as m

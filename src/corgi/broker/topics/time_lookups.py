@@ -11,7 +11,7 @@ so a search steps back over such batches for as long as they have a match.
 A batch that is lost or cannot be decoded counts as a match, so that a reader meets its error instead of skipping it.
 
 Invariant: a step reads about STEP_BYTES, and a search ends by its deadline. What it has learned by then is kept
-(``state.time_bounds``), so a retry continues from there.
+(``state.partitions.time_bounds``), so a retry continues from there.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple
 
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import OK, OVERLOADED, TIMEOUT, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.limits import KIB
@@ -30,8 +30,8 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.core.delivery.reads import slots_after
 from corgi.core.delivery.values import Values
-from corgi.core.state.index import Entry, PartitionLog
-from corgi.core.state.time_bounds import TimeBounds
+from corgi.core.state.partitions.index import Entry, PartitionLog
+from corgi.core.state.partitions.time_bounds import TimeBounds
 
 NEWEST = -1  # in place of a time: the first of the records with the highest timestamp
 NO_TIME = -1

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.records import iter_batch
-from corgi.core.state.compaction import KEY_OVERHEAD_BYTES
+from corgi.core.state.partitions.compaction import KEY_OVERHEAD_BYTES
 
 PORTION_BYTES = 256 * KIB
 

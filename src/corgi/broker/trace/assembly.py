@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
-from corgi.base.chunks import Provenance
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
+from corgi.base.batches.chunks import Provenance
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
-from corgi.base.job_headers import priority_of
+from corgi.base.jobs.job_headers import priority_of
+from corgi.base.jobs.origin_headers import describe_origin
 from corgi.base.limits import MIB
-from corgi.base.offset_ranges import contains
-from corgi.base.origin_headers import describe_origin
+from corgi.base.support.offset_ranges import contains
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.trace.index import Builder, HistoryIndexes, Segment
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, StoredBatch, entry_of, pick, read_one, read_some
 from corgi.broker.trace.outcomes import Outcome, outcomes_of
 from corgi.broker.trace.provenance import Source, provenance_of, source_of
 from corgi.broker.trace.timeline import Timeline
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import Settlement
-from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import Settlement
+from corgi.core.state.queues.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
 
 REPLY_BYTES_MAX = 4 * MIB  # of the messages in one reply, unless the first one is larger

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.records import may_hold
 from corgi.wire.trace_messages import FindMessages
 

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
-from corgi.base.offset_ranges import difference
+from corgi.base.support.offset_ranges import difference
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import Job
 from corgi.broker.trace.search import find_among
-from corgi.core.state.ending_ranges import Reason
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.ending_ranges import Reason
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
 
 Continuing = Callable[[TopicId, int, str], Container[int]]  # topic, partition, consumer group -> offsets

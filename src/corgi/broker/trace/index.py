@@ -18,18 +18,24 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, Offset, Slot
-from corgi.base.offset_ranges import Range, Ranges, committed, difference
+from corgi.base.support.offset_ranges import Range, Ranges, committed, difference
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.steps import Steps
 from corgi.broker.trace.jobs import Job, check_open, run_job
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.cursors import CheckpointKey
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settlement_records import Settlement, lease_runs
-from corgi.core.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+from corgi.core.state.consumers.cursors import CheckpointKey
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settlement_records import Settlement, lease_runs
+from corgi.core.state.queues.trace_notes import (
+    DeletionNote,
+    DetailedCheckpoint,
+    HistoryRecord,
+    TraceNote,
+    read_history_batch,
+)
 
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
 POSTINGS_MAX = 3_000_000  # of one node, 8 bytes each; older history is scanned instead

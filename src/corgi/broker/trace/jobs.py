@@ -10,9 +10,9 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from corgi.base.chunks import Provenance
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.chunks import Provenance
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
@@ -21,7 +21,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.steps import Steps
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 
 READ_BYTES_MAX = MIB  # of the values that one job reads at a time, unless a single value is larger
 READ_BATCHES_MAX = 64

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from corgi.base.batch import parse_header
-from corgi.base.command import DATA_HEADER, Append, Buffer, CommandKind, decode_data, iter_commands
-from corgi.base.command import Command as StoredCommand
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import DATA_HEADER, Append, Buffer, CommandKind, decode_data, iter_commands
+from corgi.base.cluster.command import Command as StoredCommand
 from corgi.base.ids import CHECKPOINTS, TopicId, origin_node
-from corgi.base.trace_records import CommitDetail
+from corgi.base.jobs.trace_records import CommitDetail
 from corgi.broker.trace.jobs import StoredBatch
-from corgi.core.state.settlement_records import Settlement
-from corgi.core.state.trace_notes import DetailedCheckpoint, HistoryRecord, read_history_batch
+from corgi.core.state.queues.settlement_records import Settlement
+from corgi.core.state.queues.trace_notes import DetailedCheckpoint, HistoryRecord, read_history_batch
 
 
 class Result(NamedTuple):

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from corgi.base import dead_letters, job_results, part_names
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.ids import TopicId
+from corgi.base.jobs import dead_letters, job_results
 from corgi.base.records import iter_batch
+from corgi.base.topics import part_names
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import RECORDS_PER_STEP, Job, StoredBatch
 from corgi.broker.trace.links import Result, command_of, sources_of
 from corgi.broker.trace.provenance import find_result
-from corgi.core.state.settlement_records import Settlement
-from corgi.core.state.topics import Topics
-from corgi.core.state.trace_notes import HistoryRecord
+from corgi.core.state.metadata.topics import Topics
+from corgi.core.state.queues.settlement_records import Settlement
+from corgi.core.state.queues.trace_notes import HistoryRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,15 +11,15 @@ from operator import attrgetter
 
 import msgspec
 
-from corgi.base.chunks import Provenance
-from corgi.base.command import Buffer, iter_commands
+from corgi.base.batches.chunks import Provenance
+from corgi.base.cluster.command import Buffer, iter_commands
 from corgi.base.ids import Slot, TopicId
 from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.trace.jobs import Job, StoredBatch, read_some
 from corgi.broker.trace.links import Command, Result, command_in, sources_of
-from corgi.core.state.index import Entry
-from corgi.core.state.settlement_records import Settlement
-from corgi.core.state.trace_notes import DetailedCheckpoint
+from corgi.core.state.partitions.index import Entry
+from corgi.core.state.queues.settlement_records import Settlement
+from corgi.core.state.queues.trace_notes import DetailedCheckpoint
 
 
 class Source(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Operation
-from corgi.base.origin_headers import SEND_ID, SEND_ID_CHARACTERS
+from corgi.base.jobs.origin_headers import SEND_ID, SEND_ID_CHARACTERS
 from corgi.broker.access.check import Check
 from corgi.wire import trace_messages as r
 

@@ -6,15 +6,15 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTES_AT
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, ATTRIBUTES_AT
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.filters import in_time, matches, may_match
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, RECORDS_PER_STEP, Job, StoredBatch, entry_of, pick, read_some
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
 
 # A request ends after this much work, and the client continues with another one. A batch counts for at least

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from corgi.base import levels
 from corgi.base.auth.access import Operation
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
+from corgi.base.jobs.trace_records import NOTED_ENDINGS
 from corgi.base.ports import ClientSession
-from corgi.base.trace_records import NOTED_ENDINGS
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes, on_topic
 from corgi.broker.service.barriers import Barriers
@@ -40,9 +40,9 @@ from corgi.broker.trace.jobs import Job, check_open, run_job
 from corgi.broker.trace.search import find_among, find_messages
 from corgi.broker.trace.timers import find_timers
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.cursors import CursorKey
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.trace_notes import TraceNote, encode_note
+from corgi.core.state.consumers.cursors import CursorKey
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.trace_notes import TraceNote, encode_note
 from corgi.wire import trace_messages as t
 from corgi.wire.trace_bounds import FOUND_MAX
 

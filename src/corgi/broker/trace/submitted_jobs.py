@@ -6,19 +6,19 @@ from collections.abc import Collection
 from functools import partial
 from typing import TypeVar
 
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.ids import DELAY, Offset
-from corgi.base.job_results import Ending, State, token_of
+from corgi.base.jobs.job_results import Ending, State, token_of
+from corgi.base.jobs.settlements import BROKER_NAMES, EXPLANATIONS, STARTED_LATER, Cause
 from corgi.base.records import may_hold, read_batch
-from corgi.base.settlements import BROKER_NAMES, EXPLANATIONS, STARTED_LATER, Cause
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.trace.assembly import Assembled, Assembly
 from corgi.broker.trace.index import HistoryIndexes
 from corgi.broker.trace.jobs import Job, check_open, pick, read_one, run_job
 from corgi.broker.trace.search import SCAN_BYTES_MAX, Scan
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.timers import message_of
+from corgi.core.state.delays.timers import message_of
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.trace_bounds import TRACED_MAX
 from corgi.wire.trace_messages import EventInfo, FindMessages
 

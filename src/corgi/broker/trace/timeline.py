@@ -17,11 +17,9 @@ from operator import itemgetter
 
 from msgspec.structs import replace
 
-from corgi.base.job_results import token_of
-from corgi.base.murmur2 import slice_of
-from corgi.base.offset_ranges import contains
-from corgi.base.queue_controls import Controls
-from corgi.base.settlements import (
+from corgi.base.jobs.job_results import token_of
+from corgi.base.jobs.queue_controls import Controls
+from corgi.base.jobs.settlements import (
     BROKER_NAMES,
     EXPLANATIONS,
     FILTERED,
@@ -32,10 +30,12 @@ from corgi.base.settlements import (
     settled_kind,
     shown_name,
 )
-from corgi.base.trace_records import DEAD, DROPPED, NOTED_ENDINGS, CommitDetail, FailedAttempt
+from corgi.base.jobs.trace_records import DEAD, DROPPED, NOTED_ENDINGS, CommitDetail, FailedAttempt
+from corgi.base.support.offset_ranges import contains
+from corgi.base.topics.murmur2 import slice_of
 from corgi.broker.trace.outcomes import Outcome
-from corgi.core.state.settlement_records import Settlement, lease_runs
-from corgi.core.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote
+from corgi.core.state.queues.settlement_records import Settlement, lease_runs
+from corgi.core.state.queues.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote
 from corgi.wire.trace_messages import EventInfo, RecordInfo
 
 EVENTS_MAX = 1_000  # of one message; the oldest are omitted

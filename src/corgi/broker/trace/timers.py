@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import OK
 from corgi.base.ids import DELAY, Offset
 from corgi.base.records import iter_batch, may_hold
@@ -17,10 +17,10 @@ from corgi.broker.trace.assembly import REPLY_BYTES_MAX, record_info
 from corgi.broker.trace.filters import in_time, matches, may_match
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, pick, read_one, read_some
 from corgi.broker.trace.search import Scan
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.timer_keys import current_key, public_id
-from corgi.core.state.timer_parts import part_ids, whole_id_of
-from corgi.core.state.timers import head_of, is_cancellation, message_count, message_of, part_count
+from corgi.core.state.delays.timer_keys import current_key, public_id
+from corgi.core.state.delays.timer_parts import part_ids, whole_id_of
+from corgi.core.state.delays.timers import head_of, is_cancellation, message_count, message_of, part_count
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.trace_messages import EventInfo, FindMessages, FindMessagesReply, TraceInfo
 
 ENDS_MAX = 20_000  # tombstones that one request remembers

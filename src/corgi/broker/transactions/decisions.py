@@ -33,8 +33,8 @@ from corgi.broker.transactions.in_doubt import InDoubt, write_marker
 from corgi.broker.transactions.queries import DECIDED, NamedState, Names
 from corgi.broker.transactions.record_format import NEXT, Phase, TransactionState, decode, done, encode, key_of
 from corgi.broker.transactions.records import Records, unless_overtaken
-from corgi.core.state.transaction_records import TRANSACTION
-from corgi.core.state.transaction_rules import EPOCH_MAX, encode_marker
+from corgi.core.state.atomic.transaction_records import TRANSACTION
+from corgi.core.state.atomic.transaction_rules import EPOCH_MAX, encode_marker
 
 SCAN_S = 0.25  # how often a leader checks for overdue transactions
 NEXT_S = 0.050  # how long to wait for the next transaction before writing that the last one is done

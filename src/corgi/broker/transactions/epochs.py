@@ -21,8 +21,8 @@ from corgi.broker.transactions.record_checks import OPEN_OR_NEXT, check_outcome,
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
 from corgi.broker.transactions.transactions import Transactions
-from corgi.core.state.producer_names import EPOCHS_PER_NAME
-from corgi.core.state.transaction_rules import EPOCH_MAX
+from corgi.core.state.atomic.transaction_rules import EPOCH_MAX
+from corgi.core.state.metadata.producer_names import EPOCHS_PER_NAME
 from corgi.wire.transaction_messages import EndTransaction, OpenTransaction
 
 

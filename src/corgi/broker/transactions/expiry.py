@@ -18,8 +18,8 @@ from corgi.broker.service.shared_operations import SharedOperations
 from corgi.broker.service.waits import failure_of
 from corgi.broker.transactions.record_format import Phase, decode
 from corgi.broker.transactions.records import Records
-from corgi.core.state.cluster_settings import transactional_id_expiry_ms
-from corgi.core.state.transaction_records import ids_max
+from corgi.core.state.atomic.transaction_records import ids_max
+from corgi.core.state.metadata.cluster_settings import transactional_id_expiry_ms
 
 EXAMINED_MAX = 200  # finished IDs at a time
 SUBMIT_TIMEOUT_S = 5.0

@@ -22,7 +22,7 @@ from typing import Protocol
 
 import msgspec
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.broker.service.expiring_cache import ExpiringCache
@@ -35,9 +35,9 @@ from corgi.broker.service.waits import failure_of, write
 from corgi.broker.transactions.queries import FENCE, NAMES, FenceInfo
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import CACHE_S, Records
+from corgi.core.state.atomic.transaction_rules import EPOCH_MAX, encode_marker
+from corgi.core.state.atomic.transactions import Fence
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.transaction_rules import EPOCH_MAX, encode_marker
-from corgi.core.state.transactions import Fence
 
 STRAY_S = 3.0  # a part without a record is investigated after this time
 SUBMIT_TIMEOUT_S = 5.0

@@ -17,8 +17,8 @@ from itertools import islice
 import msgspec
 
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.batch import check_batch
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import check_batch
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
 from corgi.base.limits import MIB, REMEMBERED_MS
@@ -39,9 +39,7 @@ from corgi.broker.transactions import rules
 from corgi.broker.transactions.prepared_keys import prepared_id, prepared_keys
 from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, Unfinished
 from corgi.broker.transactions.records import unless_overtaken
-from corgi.core.state.commands import guard_record_at
-from corgi.core.state.outcomes import Outcome
-from corgi.core.state.transaction_records import (
+from corgi.core.state.atomic.transaction_records import (
     ABSENT,
     BODY_BYTES_MAX,
     BYTES_MAX,
@@ -50,6 +48,8 @@ from corgi.core.state.transaction_records import (
     StoredRecord,
     encode_record,
 )
+from corgi.core.state.commands import guard_record_at
+from corgi.core.state.outcomes import Outcome
 from corgi.wire import transaction_messages as t
 
 SCAN_S = 0.25  # how often checks are sent and settled records are deleted

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 
-from corgi.core.state.transaction_records import PREPARED
+from corgi.core.state.atomic.transaction_records import PREPARED
 
 _END_OF_ID = b"\xff"  # occurs in no UTF-8 text
 _PLACE = struct.Struct(">IH")

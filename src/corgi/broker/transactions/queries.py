@@ -12,7 +12,7 @@ from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.transactions.prepared_keys import prepared_id
 from corgi.broker.transactions.record_format import Phase, TransactionState, decode, key_of
-from corgi.core.state.transaction_records import PREPARED, TRANSACTION, StoredRecord
+from corgi.core.state.atomic.transaction_records import PREPARED, TRANSACTION, StoredRecord
 
 
 class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):

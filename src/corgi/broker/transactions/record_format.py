@@ -7,7 +7,7 @@ from enum import IntEnum
 import msgspec
 
 from corgi.base.ids import GroupId, TopicId
-from corgi.core.state.transaction_records import TRANSACTION
+from corgi.core.state.atomic.transaction_records import TRANSACTION
 
 
 class Phase(IntEnum):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from zlib import crc32
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.expiring_cache import ExpiringCache
@@ -20,8 +20,8 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, write
 from corgi.broker.transactions.queries import RECORD
 from corgi.broker.transactions.record_format import key_of
+from corgi.core.state.atomic.transaction_records import ABSENT, StoredRecord, encode_record
 from corgi.core.state.commands import guard_record_at
-from corgi.core.state.transaction_records import ABSENT, StoredRecord, encode_record
 
 CACHE_S = 30.0  # how long a reply from a leader is cached
 NO_RECORD = StoredRecord(Offset(ABSENT), 0, b"")

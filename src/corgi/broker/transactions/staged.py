@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, check_batch
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, check_batch
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import (
     OK,
     CorgiError,
@@ -43,8 +43,8 @@ from corgi.broker.transactions.transactions import (
     acknowledgements_by_group,
     checkpoints_by_group,
 )
+from corgi.core.state.atomic.transaction_rules import Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.transaction_rules import Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 _UNSPECIFIC = ("timeout", "transaction-aborted", "transaction-ended", "transaction-fenced")  # the record says more

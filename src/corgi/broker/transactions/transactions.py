@@ -16,8 +16,8 @@ from contextlib import nullcontext
 
 import msgspec
 
-from corgi.base.batch import check_batch
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import check_batch
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, OK, Code, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
@@ -42,11 +42,16 @@ from corgi.broker.transactions.queries import Unfinished
 from corgi.broker.transactions.record_checks import Request, check_outcome, mismatch_of, number_of, still_owns_name
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
-from corgi.core.state.cluster_settings import transactional_id_expiry_ms
+from corgi.core.state.atomic.transaction_rules import (
+    EPOCH_MAX,
+    Acknowledgement,
+    StagedCheckpoint,
+    encode_transaction_open,
+)
 from corgi.core.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
-from corgi.core.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.consumers.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.core.state.metadata.cluster_settings import transactional_id_expiry_ms
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.transaction_rules import EPOCH_MAX, Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 LIFE_MS = 60_000  # the default transaction timeout

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 import msgspec
 
 from corgi.base.auth.access import Rule
+from corgi.base.auth.directory import UNCHANGED, Edit, mechanism_of
 from corgi.base.auth.policy import rule_of
 from corgi.base.auth.roles import describe
-from corgi.base.directory import UNCHANGED, Edit, mechanism_of
 from corgi.base.records import encode_batch
 from corgi.broker.access.authority import Caller
 from corgi.broker.access.entries import DETAIL_CHARACTERS_MAX, Entry, detail

@@ -12,20 +12,29 @@ from math import ceil, inf
 
 from msgspec.structs import replace
 
-from corgi.base import directory as limits
 from corgi.base import levels
+from corgi.base.auth import directory as limits
 from corgi.base.auth.access import ANONYMOUS, ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.base.auth.credentials import HASHES, parse_credential
+from corgi.base.auth.directory import (
+    UNCHANGED,
+    Edit,
+    Owner,
+    RuleRecord,
+    TokenRecord,
+    UserCopy,
+    mechanism_of,
+    salting_of,
+)
 from corgi.base.auth.policy import Policy, record_of, rule_of
 from corgi.base.auth.providers import is_subject, lockout_of
 from corgi.base.auth.roles import NAME_CHARACTERS_MAX
 from corgi.base.auth.security import check_user_name
 from corgi.base.auth.tokens import SECRET_BYTES
-from corgi.base.command import CommandKind
-from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of, salting_of
+from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.base.topic_names import check_topic_name
+from corgi.base.topics.topic_names import check_topic_name
 from corgi.broker.access.authority import Authority, Caller
 from corgi.broker.access.entries import Entry
 from corgi.broker.service.bounds import check_range
@@ -37,7 +46,7 @@ from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.audit_budget import AuditBudget
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.core.state.directory import Change, changed, encode_change
+from corgi.core.state.metadata.directory import Change, changed, encode_change
 from corgi.core.state.outcomes import Outcome
 
 META_GROUP = GroupId(0)

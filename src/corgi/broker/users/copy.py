@@ -19,8 +19,8 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base.command import Buffer
-from corgi.base.directory import EMPTY, Directory, Removal, RuleRecord, TokenRecord, UserRecord
+from corgi.base.auth.directory import EMPTY, Directory, Removal, RuleRecord, TokenRecord, UserRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of

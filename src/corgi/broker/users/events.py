@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from corgi.base.auth import cursors
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import KIB
@@ -26,8 +26,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.users.guard import Guard
 from corgi.core.delivery.parts import Part, PartAnswer
 from corgi.core.delivery.polls import Polls
-from corgi.core.state.cursors import inspect_checkpoint
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.consumers.cursors import inspect_checkpoint
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.trace_messages import EventRecord, ReadEvents, ReadEventsReply
 
 STEP_BYTES = 64 * KIB  # examined in one event loop iteration

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.command import Buffer
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.authority import REQUEST_BYTES, Authority, Caller

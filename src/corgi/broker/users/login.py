@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corgi.base.auth.access import ANONYMOUS
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.sasl import ANY_HASH, Authenticated, Challenge, Outcome, Scram
 from corgi.base.auth.tokens import is_local
-from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.broker.access.authority import Authority, Caller, Principal
 from corgi.wire.user_messages import CERTIFICATE, SCRAM, TOKEN, Login, LoginReply

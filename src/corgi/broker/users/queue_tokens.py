@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from corgi.base.command import Buffer
-from corgi.base.directory import TokenRecord
+from corgi.base.auth.directory import TokenRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.ports import Message

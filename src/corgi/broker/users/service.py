@@ -13,10 +13,10 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from corgi.base.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.auth.directory import Directory, Edit, Owner, TokenRecord, UserRecord
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.providers import OutsideIdentity
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import Directory, Edit, Owner, TokenRecord, UserRecord
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.ports import ClientSession

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.formatting import format_duration
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
+from corgi.base.support.formatting import format_duration
 
 if TYPE_CHECKING:
     from corgi.wire.messages import StatusReply

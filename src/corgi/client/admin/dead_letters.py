@@ -24,17 +24,17 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base import dead_letters as letters
-from corgi.base import part_names
-from corgi.base.batch import HEADER_BYTES
+from corgi.base.batches.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import expiry_of
-from corgi.base.job_results import token_of
-from corgi.base.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
+from corgi.base.jobs import dead_letters as letters
+from corgi.base.jobs.job_headers import expiry_of
+from corgi.base.jobs.job_results import token_of
 from corgi.base.limits import TOPIC_NAME_MAX
-from corgi.base.offset_ranges import committed, union
 from corgi.base.records import RecordFields
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.support.offset_ranges import committed, union
+from corgi.base.topics import part_names
+from corgi.base.topics.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.letter_copies import LetterCopies

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from corgi.base.formatting import format_bytes, format_duration
 from corgi.base.limits import DISK_WARNING_S, MIB
+from corgi.base.support.formatting import format_bytes, format_duration
 
 if TYPE_CHECKING:
     from corgi.wire.messages import StatusReply

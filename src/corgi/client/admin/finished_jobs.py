@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.settlements import STARTED_LATER
+from corgi.base.jobs.settlements import STARTED_LATER
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.pages import Load, Page, PageBudget

@@ -1,4 +1,4 @@
-"""The keyword arguments for topic settings. Generated from ``base/topic_settings`` by: make docs ARGS=--write"""
+"""The keyword arguments for topic settings. Generated from ``base/topics/topic_settings`` by: make docs ARGS=--write"""
 
 from __future__ import annotations
 

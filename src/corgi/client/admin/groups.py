@@ -12,7 +12,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.offset_ranges import count_from
+from corgi.base.support.offset_ranges import count_from
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
@@ -50,8 +50,8 @@ from corgi.wire.group_messages import (
     SettledInfo,
 )
 from corgi.wire.messages import Metadata, MetadataReply, TopicInfo, WireMessage
-lazy from corgi.base.filters import FilterRules, StoredRules, filter_of, filters_in
-lazy from corgi.base.part_names import continues_bookkeeping
+lazy from corgi.base.topics.filters import FilterRules, StoredRules, filter_of, filters_in
+lazy from corgi.base.topics.part_names import continues_bookkeeping
 lazy from corgi.client.admin.queue_controls import GroupQueues
 lazy from corgi.client.transport.fetching import FetchTarget, Piece, fetch_first
 

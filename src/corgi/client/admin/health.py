@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from corgi.base import levels
+from corgi.base.cluster.stop_check import LAG_S_MAX, LAG_SLOTS_MAX
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_bytes, format_duration, plural
 from corgi.base.limits import CERTIFICATE_WARNING_S
-from corgi.base.stop_check import LAG_S_MAX, LAG_SLOTS_MAX
+from corgi.base.support.formatting import format_bytes, format_duration, plural
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
 from corgi.client.admin.disk_findings import disk_warnings, full_disk_text, reserve_problems
 from corgi.client.admin.internal_error_findings import internal_error_problems, internal_error_warnings

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
-from corgi.base import end_notices
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.trace_records import NOTED_ENDINGS
+from corgi.base.jobs import end_notices
+from corgi.base.jobs.trace_records import NOTED_ENDINGS
 from corgi.client.admin.job_search import TASK_ID
 from corgi.client.admin.jobs import Jobs, parse_job_id
 from corgi.client.core.routing import TopicRoute

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base import dead_letters, part_names
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import dead_letters
+from corgi.base.topics import part_names
 from corgi.client.admin.dead_letters import DeadLetter
 from corgi.client.admin.job_candidates import FIRST_PAGE, Candidates, Traced, parse_position
 from corgi.client.core.routing import TopicRoute

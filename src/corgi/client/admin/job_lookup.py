@@ -8,8 +8,8 @@ from functools import partial
 from math import inf
 from typing import Literal, NamedTuple, TypeVar
 
-from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import dead_letters
 from corgi.client.admin.job_letters import lone_letters
 from corgi.client.admin.job_search import TASK_ID, task_header
 from corgi.client.admin.jobs import Job, Jobs, dead_job, delayed_job, parse_job_id

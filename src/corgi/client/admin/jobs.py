@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_headers import RETRY_OF, TASK_NAME
-from corgi.base.job_results import token_of
+from corgi.base.jobs.job_headers import RETRY_OF, TASK_NAME
+from corgi.base.jobs.job_results import token_of
 from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finished_among, finished_page
 from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_header, task_header
 from corgi.client.arguments import as_bytes, between, group_name, topic_name

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.partitioners import PARTITIONERS
+from corgi.base.topics.partitioners import PARTITIONERS
 
 if TYPE_CHECKING:
     from corgi.wire.messages import MisplacedKeys, StatusReply

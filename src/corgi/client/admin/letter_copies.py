@@ -14,13 +14,13 @@ from contextlib import suppress
 from itertools import batched, groupby
 from operator import itemgetter
 
-from corgi.base import dead_letters as letters
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of, retry_check
+from corgi.base.jobs import dead_letters as letters
+from corgi.base.jobs import job_results
+from corgi.base.jobs.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of, retry_check
+from corgi.base.jobs.trace_records import CONTINUED, FAILURES_MAX, FailedAttempt
 from corgi.base.records import Header, RecordFields, encode_batch
-from corgi.base.trace_records import CONTINUED, FAILURES_MAX, FailedAttempt
 from corgi.client.arguments import OwnHeaders
 from corgi.client.consume.dead_letters import publish_batch
 from corgi.client.core.routing import TopicRoute

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from corgi.base.formatting import format_bytes
+from corgi.base.support.formatting import format_bytes
 
 if TYPE_CHECKING:
     from corgi.wire.messages import LimitUse, StatusReply

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from corgi.base.formatting import format_bytes
-from corgi.base.memory import USE_PREFIX
+from corgi.base.cluster.memory import USE_PREFIX
+from corgi.base.support.formatting import format_bytes
 
 _REMEDY = "delete data, shorten retention, add nodes, or raise the limit"
 

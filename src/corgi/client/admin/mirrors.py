@@ -8,12 +8,12 @@ from typing import Literal
 
 import msgspec
 
-from corgi.base import handover, mirrors
-from corgi.base.formatting import plural
 from corgi.base.ids import TopicId
-from corgi.base.letter_topics import letter_topics
-from corgi.base.mirrors import Finding, MirrorOverview
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.mirroring import handover, mirrors
+from corgi.base.mirroring.mirrors import Finding, MirrorOverview
+from corgi.base.support.formatting import plural
+from corgi.base.topics.letter_topics import letter_topics
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call

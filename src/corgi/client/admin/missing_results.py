@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import TASK_NAME
+from corgi.base.jobs.job_headers import TASK_NAME
 from corgi.client.admin.job_search import EVER
 from corgi.client.admin.unknown_groups import current_report
 from corgi.client.core.routing import TopicRoute

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.offset_ranges import contains
+from corgi.base.support.offset_ranges import contains
 from corgi.client.trace.model import TracePlace
 from corgi.client.transport.letter_cursors import LetterCursors
 from corgi.client.transport.shell import Shell

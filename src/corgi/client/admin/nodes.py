@@ -11,10 +11,10 @@ from collections.abc import Sequence
 import msgspec
 
 from corgi.base import levels
+from corgi.base.cluster.replica_sets import REPLICAS_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import GROUPS_MAX, MOVED_VALUE_BYTES, NODES_MAX
-from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.client.admin.stop_check import StopCheck, check_stop
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, between, seconds

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from corgi.base.formatting import format_bytes
+from corgi.base.support.formatting import format_bytes
 
 LAG_WARNING_S = 300.0
 _FIELDS = {

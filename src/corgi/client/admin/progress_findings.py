@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.formatting import format_bytes, format_duration, plural
-from corgi.base.impairments import BLOCKING, Cause, Impairment, cut_peers
+from corgi.base.cluster.impairments import BLOCKING, Cause, Impairment, cut_peers
+from corgi.base.support.formatting import format_bytes, format_duration, plural
 
 if TYPE_CHECKING:
     from corgi.wire.messages import StatusReply

@@ -8,13 +8,13 @@ from typing import Any, TypedDict, TypeVar, cast
 
 import msgspec
 
-from corgi.base import part_names
-from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.jobs.declarations import Origin
+from corgi.base.topics import part_names
 from corgi.client.arguments import between
 from corgi.wire import queue_messages as q
-lazy from corgi.base.queue_controls import (
+lazy from corgi.base.jobs.queue_controls import (
     CONCURRENCY_MAX,
     KEY_LIMITS,
     NO_CONTROLS,

@@ -12,8 +12,8 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import ControlChange
-from corgi.base.settlements import Cause
+from corgi.base.jobs.queue_controls import ControlChange
+from corgi.base.jobs.settlements import Cause
 from corgi.client.admin.queue_controls import QueueLimits
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues

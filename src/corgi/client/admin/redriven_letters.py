@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 
-from corgi.base import dead_letters as letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.jobs import dead_letters as letters
 from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute

@@ -1,14 +1,14 @@
-"""The settings of a topic with results and of its companion topics (``base/job_results``)."""
+"""The settings of a topic with results and of its companion topics (``base/jobs/job_results``)."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import batches_name, is_batches_name, results_name
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.jobs import job_results
+from corgi.base.topics.part_names import batches_name, is_batches_name, results_name
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.client.arguments import Duration, seconds, topic_name
 
 

@@ -8,12 +8,12 @@ from typing import Literal
 
 import msgspec
 
-from corgi.base.cron import first_time_ms
-from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import check_job_options
-from corgi.base.origin_headers import SCHEDULE, SCHEDULED_AT
+from corgi.base.jobs.cron import first_time_ms
+from corgi.base.jobs.declarations import Origin
+from corgi.base.jobs.job_headers import check_job_options
+from corgi.base.jobs.origin_headers import SCHEDULE, SCHEDULED_AT
 from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Headers, as_bytes, as_datetime, between, header_list, one_of, topic_name

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corgi.base.setting_values import INT64_MAX
-from corgi.base.topic_settings import PUBLIC
+from corgi.base.topics.setting_values import INT64_MAX
+from corgi.base.topics.topic_settings import PUBLIC
 from corgi.client.arguments import seconds_in
 
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from corgi.base.stop_check import (
+from corgi.base.cluster.stop_check import (
     CATCHING_UP,
     LAG_S_MAX,
     LAG_SLOTS_MAX,

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.formatting import format_bytes, format_duration, plural
 from corgi.base.limits import IDLE_WORKERS_MS
+from corgi.base.support.formatting import format_bytes, format_duration, plural
 
 if TYPE_CHECKING:
     from corgi.wire.messages import HeldJobs, StatusReply, TopicSize

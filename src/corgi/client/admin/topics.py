@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
-from corgi.base.job_results import source_of
+from corgi.base.jobs.job_results import source_of
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.stored_sizes import StoredSize, measure
 from corgi.client.arguments import (
@@ -51,8 +51,8 @@ from corgi.wire.messages import (
     TopicReply,
     WireMessage,
 )
-lazy from corgi.base.queue_parts import TREATMENTS, parts_of_topic
-lazy from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
+lazy from corgi.base.topics.queue_parts import TREATMENTS, parts_of_topic
+lazy from corgi.base.topics.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
 lazy from corgi.client.admin import result_topics
 lazy from corgi.client.admin.setting_texts import setting_text
 lazy from corgi.client.admin.unused_settings import warn_of_unused_settings

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.filters import filters_in
+from corgi.base.topics.filters import filters_in
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for, info_of
 from corgi.client.transport.shell import Shell

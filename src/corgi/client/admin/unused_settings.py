@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping
 
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 
 logger = logging.getLogger("corgi.client")
 _BEFORE_START = "queue_dead_letters_before_start"

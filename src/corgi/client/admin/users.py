@@ -12,7 +12,7 @@ from typing import TypedDict, Unpack
 
 import msgspec
 
-from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
+from corgi.base.auth.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT_NAME
 from corgi.client.admin.topics import Topics

@@ -15,12 +15,12 @@ from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.part_names import holds_letters, is_batches_name, is_results_name, is_steps_name
+from corgi.base.topics.part_names import holds_letters, is_batches_name, is_results_name, is_steps_name
 from corgi.client.admin.queue_controls import QueueLimits
 from corgi.client.arguments import Duration, as_bytes, between, seconds
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY, RetryPolicy
-lazy from corgi.base.cron import first_time_ms
-lazy from corgi.base.declarations import Cron
+lazy from corgi.base.jobs.cron import first_time_ms
+lazy from corgi.base.jobs.declarations import Cron
 lazy from corgi.client.admin.queue_controls import change_of
 lazy from corgi.client.app.context import Context
 lazy from corgi.client.app.declarations import FunctionQueue

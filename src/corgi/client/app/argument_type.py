@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
-from corgi.base.declarations import TYPE_HASH_BYTES_MAX
 from corgi.base.errors import CorgiError
+from corgi.base.jobs.declarations import TYPE_HASH_BYTES_MAX
 from corgi.client.codecs import Codec, codec_for
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.values.parts import RefusalError

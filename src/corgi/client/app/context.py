@@ -14,7 +14,7 @@ from corgi.client.app.operations import StepArguments
 from corgi.client.arguments import Duration, Headers, Time
 from corgi.client.flows.replay.unawaited import step_call
 from corgi.client.messages import Message
-lazy from corgi.base import flows
+lazy from corgi.base.jobs import flows
 lazy from corgi.client.app.mailbox import Values
 lazy from corgi.client.app.operations import AnyCallee, Callee, Operations, child_of
 lazy from corgi.client.app.saga import BlockingSaga, Saga

@@ -17,11 +17,11 @@ from typing import Any, Literal, NamedTuple, TypeVar, cast
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import GROUP_DEFAULT, source_of
-from corgi.base.part_names import batches_name, results_name
+from corgi.base.jobs.job_results import GROUP_DEFAULT, source_of
+from corgi.base.topics.part_names import batches_name, results_name
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, change_of
 from corgi.client.messages import TopicDescription
-lazy from corgi.base.declarations import FINGERPRINT_BYTES, Cron, Declaration, Origin
+lazy from corgi.base.jobs.declarations import FINGERPRINT_BYTES, Cron, Declaration, Origin
 lazy from corgi.client.admin.schedules import Schedule, Schedules
 lazy from corgi.client.corgi import Corgi
 lazy from corgi.client.transport.requests import ask_for, route_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from corgi.base.flows import Entry
+from corgi.base.jobs.flows import Entry
 from corgi.client.app.operations import Operations
 from corgi.client.arguments import Duration, Time
 from corgi.client.flows.replay.durations import left_ms, timeout_ms

@@ -11,8 +11,8 @@ import logging
 from math import inf
 from typing import Any
 
-from corgi.base.declarations import ARGUMENT_TYPE
 from corgi.base.errors import OK, CorgiError
+from corgi.base.jobs.declarations import ARGUMENT_TYPE
 from corgi.client.app.declarations import declare
 from corgi.client.app.function import Function
 from corgi.client.consume.delivered import Delivered, location

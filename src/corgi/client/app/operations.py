@@ -14,7 +14,7 @@ from corgi.client.arguments import Duration, Headers
 from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
 from corgi.client.flows.replay.unawaited import refuse_dropped
 from corgi.client.messages import Message
-lazy from corgi.base.flows import Entry
+lazy from corgi.base.jobs.flows import Entry
 lazy from corgi.client.app.step_types import INFERRED, type_of_step, value_type
 lazy from corgi.client.flows.replay import calls, checkpoints, tries
 lazy from corgi.client.flows.replay.changed_arguments import unchanged

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from corgi.client.app.function import Function
 from corgi.client.consume.handler_run import HandlerRun
-lazy from corgi.base.declarations import Declaration
+lazy from corgi.base.jobs.declarations import Declaration
 lazy from corgi.client.app.declarations import GROUP, prepare_worker
 lazy from corgi.client.app.function_handler import FunctionHandler
 lazy from corgi.client.app.newer_jobs import NewerJobs

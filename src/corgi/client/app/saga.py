@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol, Unpack, cast, overload
 
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.app.operations import Callee, Operations, StepArguments, child_of
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.flows.replay import calls

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, get_args, get_type_hints
 
-from corgi.base.declarations import ARGUMENT_TYPE
 from corgi.base.errors import CorgiError
+from corgi.base.jobs.declarations import ARGUMENT_TYPE
 from corgi.base.records import Header
 from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
 from corgi.client.app.context import Context

@@ -6,7 +6,7 @@ record then takes a two-phase commit. Otherwise the copy is published first. A d
 so a crash in between does not repeat it. A retry record has none, because it must be written again after the consumer
 group was reset.
 
-The record format is in ``corgi.base.dead_letters``.
+The record format is in ``corgi.base.jobs.dead_letters``.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import asyncio
 from functools import partial
 from typing import Any
 
-from corgi.base import dead_letters as letters
-from corgi.base import part_names
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
-from corgi.base.letter_topics import route_letter
+from corgi.base.jobs import dead_letters as letters
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.base.offset_ranges import contains
 from corgi.base.records import RecordFields, iter_batch
+from corgi.base.support.offset_ranges import contains
+from corgi.base.topics import part_names
+from corgi.base.topics.letter_topics import route_letter
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
 from corgi.client.consume.tracebacks import traceback_in

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Sel
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.base.records import RecordFields
-from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.core.attempt_counts import AttemptCounts
 from corgi.client.core.lanes import Lanes

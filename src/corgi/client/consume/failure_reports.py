@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED, FailedAttempt, error_text
+from corgi.base.jobs.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED, FailedAttempt, error_text
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.messages import Message

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import Any, cast
 
-from corgi.base.backoff import Backoff
-from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.formatting import plural
+from corgi.base.jobs.dead_letters import fits
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields
+from corgi.base.support.backoff import Backoff
+from corgi.base.support.formatting import plural
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, location

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import batches_name, is_batches_name
+from corgi.base.topics.part_names import batches_name, is_batches_name
 from corgi.client.arguments import StartAt
-lazy from corgi.base.declarations import Declaration
+lazy from corgi.base.jobs.declarations import Declaration
 lazy from corgi.client.admin.topics import Topics
 lazy from corgi.client.codecs import Codec
 lazy from corgi.client.consume.failures import FailureHandler

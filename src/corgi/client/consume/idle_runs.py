@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.client.admin.topics import Topics
 from corgi.client.messages import TopicDescription
 from corgi.client.transport.requests import ask_for

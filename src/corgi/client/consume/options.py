@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, TypedDict, cast
 
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import retry_topic
+from corgi.base.topics.part_names import retry_topic
 from corgi.client.arguments import (
     NAME_MAX,
     Duration,
@@ -23,7 +23,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.options import PREFETCH_BYTES, PREFETCH_BYTES_MAX
 from corgi.client.defaults import DefaultText
-lazy from corgi.base.topic_settings import ParsedSettings
+lazy from corgi.base.topics.topic_settings import ParsedSettings
 lazy from corgi.client.codecs import Codec
 lazy from corgi.client.consume.patterns import is_pattern, name_or_pattern
 lazy from corgi.client.core.membership import MemberOptions

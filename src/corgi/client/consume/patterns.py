@@ -7,10 +7,11 @@ import re
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
-from corgi.base import end_notices, job_results, part_names
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import RESERVED_NAMES
+from corgi.base.jobs import end_notices, job_results
 from corgi.base.limits import TOPIC_NAME_MAX
+from corgi.base.topics import part_names
 from corgi.client.arguments import topic_name
 from corgi.client.core.names import WILDCARD
 from corgi.client.core.routing import TopicRoute

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import retried_for
+from corgi.base.jobs.job_headers import retried_for
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, between, moment, partition_numbers, topic_name
 from corgi.client.consume.range_reader import cancel_fetch, read_range, start_fetch

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import RESULT_BYTES_MAX
+from corgi.base.jobs import job_results
+from corgi.base.jobs.job_results import RESULT_BYTES_MAX
 from corgi.base.records import Header
 from corgi.client.consume.delivered import Result, result_in
 from corgi.client.core.routing import TopicRoute

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, TypedDict, cast
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
+from corgi.base.support.backoff import Backoff
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.consume.tracebacks import Reason, traceback_of
 from corgi.client.defaults import DefaultNumber, DefaultText

@@ -10,7 +10,7 @@ from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.client.consume.delivered import Delivered, Result
 from corgi.client.consume.retry_policy import RetryPolicy
 

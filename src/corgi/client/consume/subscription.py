@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import retried_for
+from corgi.base.jobs.job_headers import retried_for
 from corgi.base.records import read_batch
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.messages import Message

@@ -11,7 +11,7 @@ from traceback import StackSummary, TracebackException, extract_tb
 from types import TracebackType
 from typing import Any
 
-from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, bounded_traceback
+from corgi.base.jobs.dead_letters import ERROR_CHARACTERS_MAX, bounded_traceback
 
 FRAMES_MAX = 50  # the innermost ones of each exception
 STACKS_MAX = 256

@@ -16,11 +16,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from corgi.base.backoff import Backoff
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import BatchBuilder, restamped, without_records
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.options import QUORUM
 from corgi.client.core.routing import NO_NODE
 from corgi.client.core.tickets import DirectAttempt, Ticket

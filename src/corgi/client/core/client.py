@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_NUMBER, CorgiError, error_from_number, reworded
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, NodeId
 from corgi.client.core.batch import Identity

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.names import name_error
 from corgi.client.core.options import LIMIT_WAIT_S, ClientOptions

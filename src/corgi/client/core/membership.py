@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Protocol
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.links import Answer, Clock
 from corgi.client.core.options import LIMIT_WAIT_S
 from corgi.client.core.requests import RequestTracker

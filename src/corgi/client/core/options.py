@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-from corgi.base.compression import CODECS
+from corgi.base.batches.compression import CODECS
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX, KIB, MIB, PRODUCER_WINDOW, VALUE_BYTES_MAX
 

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain
 
-from corgi.base.offset_ranges import union
+from corgi.base.support.offset_ranges import union
 from corgi.client.core.progress import RANGES_MAX, Progress, Range
 
 PARKED_MAX = 100  # per unit in the stored notes, which must fit in a checkpoint's metadata

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.congestion import grace_s
 from corgi.client.core.links import Address, Answer, Chance, Clock, Dialer, Link
 from corgi.client.core.options import ClientOptions

@@ -10,9 +10,9 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from corgi.base.batch import HEADER_BYTES
+from corgi.base.batches.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.job_headers import check_job_headers, long_key
+from corgi.base.jobs.job_headers import check_job_headers, long_key
 from corgi.base.limits import JOB_KEY_BYTES_MAX, KIB
 from corgi.base.records import RECORD_OVERHEAD_MAX, BatchBuilder, Header, encode_batch
 from corgi.client.core.batch import Identity, Outcome, OutgoingBatch, PartitionQueue

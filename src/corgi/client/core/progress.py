@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from corgi.base.offset_ranges import committed, difference, ranges_of, union
+from corgi.base.support.offset_ranges import committed, difference, ranges_of, union
 
 RANGES_MAX = 1_000  # per checkpoint
 Range = tuple[int, int]  # [start, end)

@@ -22,11 +22,11 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol, TypeAlias
 
-from corgi.base.backoff import Backoff
-from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.jobs.declarations import Declaration
 from corgi.base.limits import HEADER_BYTES_MAX
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.attachment_states import Event, State, next_state
 from corgi.client.core.continuations import Continuations
 from corgi.client.core.isolation import Isolation

@@ -21,11 +21,11 @@ from math import inf
 
 from msgspec.structs import replace
 
-from corgi.base.backoff import Backoff
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import MIB, REPEAT_S
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.congestion import LAST_ANSWER_S, PATIENCE_S, REQUEST_BYTES
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions

@@ -12,11 +12,11 @@ from typing import Protocol
 from weakref import WeakSet
 from zlib import crc32
 
+from corgi.base.cluster.incarnation import history_id, same_history
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError, reworded
 from corgi.base.ids import NodeId, TopicId
-from corgi.base.incarnation import history_id, same_history
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.partitioners import KeyedPartitions
+from corgi.base.topics.partitioners import KeyedPartitions
 from corgi.client.core.downlink import Downlink
 from corgi.client.core.links import Address, Link
 from corgi.wire.messages import GroupInfo, MetadataReply, TopicInfo

@@ -26,9 +26,9 @@ from collections.abc import Callable
 from functools import cache, partial
 from math import inf
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import DISK_FULL, TOPIC_FULL, CorgiError, write_error
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.batch import (
     EPOCH_MAX,
     SEQUENCE_MAX,

@@ -5,7 +5,7 @@ Slices use different hash bits than the partitioner, so one partition's keys spr
 
 from __future__ import annotations
 
-from corgi.base.murmur2 import CACHED_KEY_BYTES_MAX, CACHED_KEYS_MAX, slice_of
+from corgi.base.topics.murmur2 import CACHED_KEY_BYTES_MAX, CACHED_KEYS_MAX, slice_of
 
 SLICES_MAX = 256
 SLICES_SHARED = 16  # default for a group that shares partitions by key

@@ -18,11 +18,18 @@ from typing import NamedTuple
 
 lazy import crc32c
 
-from corgi.base.backoff import Backoff
-from corgi.base.batch import ATTRIBUTE_CONTROL, CRC_FROM, HEADER_BYTES, LENGTH_OVERHEAD, BatchHeader, parse_header
+from corgi.base.batches.batch import (
+    ATTRIBUTE_CONTROL,
+    CRC_FROM,
+    HEADER_BYTES,
+    LENGTH_OVERHEAD,
+    BatchHeader,
+    parse_header,
+)
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import KIB
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.routing import NO_NODE
 
 WINDOW_MIN = 64 * KIB  # minimum credit per partition, however many share the prefetch

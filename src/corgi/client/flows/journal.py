@@ -1,12 +1,12 @@
-"""A flow's journal as a client holds it (``base/flows``)."""
+"""A flow's journal as a client holds it (``base/jobs/flows``)."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable
 
-from corgi.base import flows
-from corgi.base.flows import Cancellation, Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 

@@ -10,8 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.client.arguments import as_datetime
-lazy from corgi.base import flows
-lazy from corgi.base.flows import Entry, EntryKind
+lazy from corgi.base.jobs import flows
+lazy from corgi.base.jobs.flows import Entry, EntryKind
 lazy from corgi.client.flows.journal import Journal
 
 StepState = Literal[

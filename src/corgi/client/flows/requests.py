@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.codecs import encode_undeclared
 from corgi.client.flows.journal import Journal
 from corgi.client.results.ids import JobAddress

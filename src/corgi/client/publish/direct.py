@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.job_headers import check_job_options
+from corgi.base.jobs.job_headers import check_job_options
 from corgi.base.limits import KIB
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import as_bytes, header_list

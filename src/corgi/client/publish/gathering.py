@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 
 from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
-from corgi.base.job_headers import FOLLOWS, RETRY_OF
+from corgi.base.jobs.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.records import Header
 from corgi.client.publish.call_order import CallOrder, Turn
 from corgi.client.publish.timer_order import LastDueTimes

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from time import time
 
-from corgi.base.job_headers import EXPIRES_AT, PRIORITY
+from corgi.base.jobs.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.limits import PRIORITIES_MAX
 from corgi.base.records import Header
 from corgi.client.arguments import Headers, between, header_list, moment, seconds

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX, UNIQUE
+from corgi.base.jobs.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX, UNIQUE
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute

@@ -16,7 +16,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import check_job_options
+from corgi.base.jobs.job_headers import check_job_options
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.records import encode_batch
 from corgi.client.arguments import (

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypedDict, TypeVar, Unpack, overload
 
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.job_headers import check_job_options
+from corgi.base.jobs.job_headers import check_job_options
 from corgi.base.records import Header
 from corgi.client.arguments import (
     Acks,

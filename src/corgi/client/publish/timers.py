@@ -13,8 +13,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.origin_headers import (
+from corgi.base.jobs.origin_headers import (
     TIMER_NAME_BYTES_MAX,
     as_partition_id,
     is_named,
@@ -22,6 +21,7 @@ from corgi.base.origin_headers import (
     timer_name,
     without_key,
 )
+from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import Duration, Time, short_id
 from corgi.client.core.routing import TopicRoute

@@ -18,10 +18,10 @@ from typing import NamedTuple, TypeVar
 
 from corgi.base.auth.tokens import generated_name_prefix
 from corgi.base.errors import CorgiError
-from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.records import restamped
+from corgi.base.topics.full_topics import is_needed_to_shrink
 from corgi.client.core.batch import SEQUENCE_MAX
 from corgi.client.core.routing import NO_NODE
 from corgi.client.transport.requests import ask, ask_for, error_in

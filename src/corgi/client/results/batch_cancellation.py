@@ -8,7 +8,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import ranges_of
+from corgi.base.support.offset_ranges import ranges_of
 from corgi.client.results import batch_format
 from corgi.client.results.batch_format import Members
 from corgi.client.results.ids import JobAddress

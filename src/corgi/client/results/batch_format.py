@@ -14,10 +14,10 @@ from typing import TypeVar
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import BATCH_JOBS_MAX, State, holds_batches, member_token, source_of
+from corgi.base.jobs.job_results import BATCH_JOBS_MAX, State, holds_batches, member_token, source_of
 from corgi.base.limits import KIB
-from corgi.base.offset_ranges import ranges_of
 from corgi.base.records import Header
+from corgi.base.support.offset_ranges import ranges_of
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery

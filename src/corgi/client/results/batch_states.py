@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, cast
 
-from corgi.base import job_results
+from corgi.base.jobs import job_results
 from corgi.client.results.batch_format import STATES, SUCCEEDED, UNFINISHED, Members
 from corgi.client.results.outages import Outages
 from corgi.client.results.watch import ask_about

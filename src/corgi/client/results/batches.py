@@ -13,13 +13,13 @@ from typing import Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import check_job_options, expiry_of
-from corgi.base.job_results import BATCH_JOBS_MAX
+from corgi.base.jobs import job_results
+from corgi.base.jobs.job_headers import check_job_options, expiry_of
+from corgi.base.jobs.job_results import BATCH_JOBS_MAX
 from corgi.base.limits import MIB, PARTITIONS_MAX
-from corgi.base.part_names import batches_name, is_batches_name
 from corgi.base.records import Header, RecordFields, encode_batch
+from corgi.base.topics.part_names import batches_name, is_batches_name
 from corgi.client.arguments import Duration, as_bytes, between, header_list, seconds, topic_name
 from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.messages import Message

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import as_bytes, seconds, short_id
 from corgi.client.core.routing import TopicRoute

@@ -12,8 +12,15 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import FIRST_OFFSET, JOB_NAME_CHARACTERS_MAX, TOKEN, TOKEN_CHARACTERS, offset_in, token_of
-from corgi.base.origin_headers import TIMER_ID_BYTES_MAX
+from corgi.base.jobs.job_results import (
+    FIRST_OFFSET,
+    JOB_NAME_CHARACTERS_MAX,
+    TOKEN,
+    TOKEN_CHARACTERS,
+    offset_in,
+    token_of,
+)
+from corgi.base.jobs.origin_headers import TIMER_ID_BYTES_MAX
 from corgi.base.records import Header
 from corgi.client.messages import Message
 from corgi.client.transport.shell import Shell

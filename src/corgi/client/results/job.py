@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_results import UNFINISHED, State
+from corgi.base.jobs.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
 from corgi.client.flows.listing import JobStep
 from corgi.client.transport.write_calls import write_call

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header, encode_batch
+from corgi.base.support.backoff import Backoff
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.ids import JobAddress
 from corgi.client.transport.dedup_ids import partition_of_id

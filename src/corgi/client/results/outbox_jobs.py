@@ -8,7 +8,7 @@ from secrets import token_hex
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import token_of
+from corgi.base.jobs.job_results import token_of
 from corgi.base.records import Header
 from corgi.client.codecs import Encoded, encode_undeclared
 from corgi.client.core.routing import TopicRoute

@@ -6,11 +6,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import is_batches_name
+from corgi.base.topics.part_names import is_batches_name
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
-lazy from corgi.base.job_results import source_of, token_of
+lazy from corgi.base.jobs.job_results import source_of, token_of
 lazy from corgi.client.flows.listing import JobChild, JobStep
 lazy from corgi.client.results.ids import job_id_of
 lazy from corgi.client.transport.requests import info_of, route_of

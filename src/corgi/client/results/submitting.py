@@ -10,11 +10,11 @@ from typing import NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.job_headers import check_job_options, expiry_of
+from corgi.base.jobs import job_results
+from corgi.base.jobs.job_headers import check_job_options, expiry_of
+from corgi.base.jobs.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
 from corgi.base.records import Header
-from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
 from corgi.client.arguments import Duration, Headers, OwnHeaders, as_bytes, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import OK, CorgiError
-from corgi.base.job_results import UNFINISHED
+from corgi.base.jobs.job_results import UNFINISHED
+from corgi.base.support.backoff import Backoff
 from corgi.client.results.ids import ANY_PARTITION, ByName, JobAddress
 from corgi.client.results.names import find_name
 from corgi.client.transport.requests import ask_for, info_of, route_of

@@ -11,8 +11,8 @@ from typing import Literal, cast, get_args
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.settlements import Cause, Verdict, retry_kind, settled_kind, shown_name
-from corgi.base.trace_records import DEAD, NOTED_ENDINGS, FailedAttempt
+from corgi.base.jobs.settlements import Cause, Verdict, retry_kind, settled_kind, shown_name
+from corgi.base.jobs.trace_records import DEAD, NOTED_ENDINGS, FailedAttempt
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, topic_name
 from corgi.client.messages import Message

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base import legacy_settlements
-from corgi.base.queue_controls import ControlChange
-from corgi.base.settlements import Cause
-from corgi.base.trace_records import CommitDetail, FailedAttempt
+from corgi.base.jobs import legacy_settlements
+from corgi.base.jobs.queue_controls import ControlChange
+from corgi.base.jobs.settlements import Cause
+from corgi.base.jobs.trace_records import CommitDetail, FailedAttempt
 from corgi.client.messages import Message
 
 SETTLEMENT, TRACE_NOTE = 2, 3  # kinds of key; any other is a checkpoint

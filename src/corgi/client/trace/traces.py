@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_results import FIRST_OFFSET, TOKEN, offset_in, token_of
+from corgi.base.jobs.job_results import FIRST_OFFSET, TOKEN, offset_in, token_of
 from corgi.client.arguments import OFFSET_MAX, Duration, between, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message, size_of

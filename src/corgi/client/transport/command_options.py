@@ -9,7 +9,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.address import NATIVE_PORT, parse_address
+from corgi.base.cluster.address import NATIVE_PORT, parse_address
 from corgi.base.errors import CorgiError
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Protocol, cast
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import KIB, MIB
 from corgi.client.core.links import Address, Done, Link

@@ -1,4 +1,4 @@
-"""The cursors that record which dead letters are resolved (``base/letter_topics``)."""
+"""The cursors that record which dead letters are resolved (``base/topics/letter_topics``)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.letter_topics import slices_in_use, unresolved
-from corgi.base.offset_ranges import Ranges
-from corgi.base.part_names import bookkeeper, group_label
+from corgi.base.support.offset_ranges import Ranges
+from corgi.base.topics.letter_topics import slices_in_use, unresolved
+from corgi.base.topics.part_names import bookkeeper, group_label
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

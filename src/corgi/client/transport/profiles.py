@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.text import text_of
+from corgi.base.support.text import text_of
 
 Settings = dict[str, str]  # by the keys of a profile; "tls" is "true" or "false"
 

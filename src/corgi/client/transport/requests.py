@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar, cast
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, TOPIC_FULL, CorgiError, error_from_number
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import ErrorExtractor, PendingRequest

@@ -22,7 +22,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.login_files import LoginFiles
-lazy from corgi.base.decoding import decode_or_none
+lazy from corgi.base.support.decoding import decode_or_none
 lazy from corgi.client.transport.oauth import REFUSALS, reason_in
 lazy from corgi.client.transport.provider_http import request_json
 lazy from corgi.client.transport.retry_after import JITTER, PAUSE_S_MAX, BusyError

@@ -15,8 +15,8 @@ from importlib import import_module
 from typing import ClassVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import plural
 from corgi.base.ids import TopicId
+from corgi.base.support.formatting import plural
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address
 from corgi.client.core.options import ClientOptions

@@ -17,7 +17,7 @@ from functools import wraps
 from typing import Any, ParamSpec, TypeVar, cast
 
 from corgi.base.errors import CorgiError, reworded, write_error
-from corgi.base.origin_headers import is_named
+from corgi.base.jobs.origin_headers import is_named
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.wire.delay_messages import CancelTimer

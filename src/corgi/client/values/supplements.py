@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from corgi.base.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX, supplement_in
+from corgi.base.jobs.job_results import SUPPLEMENT, SUPPLEMENT_BYTES_MAX, supplement_in
 from corgi.base.records import Header
 from corgi.client.arguments import Headers, as_bytes, header_list
 from corgi.client.messages import Message

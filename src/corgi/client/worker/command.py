@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Literal, NoReturn, get_args, get_type_hints
 
-from corgi.base.address import parse_address
+from corgi.base.cluster.address import parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.exit_codes import exit_of
 from corgi.client.transport.command_options import FLAGS, HELP, selected_settings, take_options

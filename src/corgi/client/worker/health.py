@@ -15,7 +15,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import NamedTuple
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.client.worker import logs
 

@@ -16,9 +16,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.exit_codes import Exit
+from corgi.base.support.backoff import Backoff
 from corgi.client.worker import logs
 from corgi.client.worker.child import Child
 from corgi.client.worker.health import Status, serving

@@ -24,9 +24,9 @@ from celery import current_task
 from corgi import Corgi, CorgiError, Receipt
 from corgi._internal import CallAbandonedError, Handover, limits
 from corgi.base.errors import write_error
-from corgi.base.job_headers import FOLLOW_UP
-from corgi.base.origin_headers import TIMER
-from corgi.base.part_names import default_ended_topic
+from corgi.base.jobs.job_headers import FOLLOW_UP
+from corgi.base.jobs.origin_headers import TIMER
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.outages import (

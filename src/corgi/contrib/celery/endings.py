@@ -17,7 +17,7 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import TaskRevokedError, WorkerLostError
 from kombu.exceptions import KombuError
 
-from corgi.base.end_notices import EXPIRED, LOST
+from corgi.base.jobs.end_notices import EXPIRED, LOST
 from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.broker import Broker
 from corgi.contrib.celery.channel import Channel

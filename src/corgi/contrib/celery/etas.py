@@ -14,7 +14,7 @@ from datetime import datetime
 
 from corgi import CorgiError
 from corgi._internal import was_run_now
-from corgi.base.origin_headers import TIMER
+from corgi.base.jobs.origin_headers import TIMER
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.jobs import GROUP, lifecycle
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 
 from corgi import Corgi
-from corgi.base.job_headers import FOLLOW_UP
+from corgi.base.jobs.job_headers import FOLLOW_UP
 from corgi.contrib import jobs
 
 # The keys are JSON arrays that start with one of these.

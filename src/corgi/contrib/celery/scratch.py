@@ -12,7 +12,7 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Message
 from corgi._internal import group_warnings_to
-from corgi.base.job_headers import FOLLOW_UP
+from corgi.base.jobs.job_headers import FOLLOW_UP
 from corgi.contrib import jobs
 
 logger = logging.getLogger("corgi.celery")

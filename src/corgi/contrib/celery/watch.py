@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from corgi import Corgi, CorgiError, Message
 from corgi._internal import CallAbandonedError, limits
-from corgi.base.backoff import Backoff
+from corgi.base.support.backoff import Backoff
 from corgi.contrib import jobs
 from corgi.contrib.celery.errors import ResultNotRead, timed_out
 from corgi.contrib.celery.outages import RECONNECT_S, History, history_of, reachable

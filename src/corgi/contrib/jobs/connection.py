@@ -18,7 +18,7 @@ from corgi._internal import (
     options_of,
     outlast_refused_password,
 )
-from corgi.base.backoff import Backoff
+from corgi.base.support.backoff import Backoff
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")

@@ -23,9 +23,9 @@ from corgi import Corgi, CorgiError
 from corgi._internal import feature_level, has_login, milliseconds, same_timer, was_sent
 from corgi.base import levels
 from corgi.base.errors import write_error
-from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.base.jobs.origin_headers import SEND_ID, SEND_ID_CHARACTERS
 from corgi.base.limits import CLOCK_STEP_MS, REPEAT_S
-from corgi.base.origin_headers import SEND_ID, SEND_ID_CHARACTERS
 
 SEARCHED_S_MAX = 365 * 86_400
 DEDUP_FOR_S = 3600

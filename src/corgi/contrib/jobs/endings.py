@@ -35,7 +35,7 @@ from corgi._internal import (
     parse_job_id,
     retries_of,
 )
-from corgi.base import end_notices
+from corgi.base.jobs import end_notices
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.names import GROUP

@@ -21,8 +21,8 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Received, Settlement
 from corgi._internal import RETRY_OF, finish_running, job_by_id, keep_running, record_ending
-from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
-from corgi.base.trace_records import CONTINUED, EXPIRED, REVOKED
+from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.base.jobs.trace_records import CONTINUED, EXPIRED, REVOKED
 from corgi.contrib.jobs.names import GROUP
 
 __all__ = ["TaskEndedError", "finish_running", "is_cancelled", "job_id", "keep_running", "retry_headers", "start"]

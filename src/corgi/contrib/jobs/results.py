@@ -13,7 +13,7 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Message
 from corgi._internal import publish_first
-from corgi.base.job_headers import FOLLOW_UP
+from corgi.base.jobs.job_headers import FOLLOW_UP
 from corgi.contrib.jobs.connection import publish_timeout_s
 from corgi.contrib.jobs.topics import creating, ensure_topic
 from corgi.contrib.jobs.workers import current_task

@@ -25,7 +25,7 @@ from functools import partial
 
 from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, TracePlace
 from corgi._internal import acknowledge_durably, is_first_delivery, job_by_id, worker_name
-from corgi.base import end_notices
+from corgi.base.jobs import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S
 from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
 from corgi.contrib.jobs.lifecycle import job_id

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, TopicDescription
-from corgi.base.end_notices import SOURCE_LABEL
-from corgi.base.part_names import default_ended_topic
+from corgi.base.jobs.end_notices import SOURCE_LABEL
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.contrib.jobs.connection import is_transient
 from corgi.contrib.jobs.names import GROUP
 from corgi.integration import BATCH_BYTES_MAX

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, Receipt, Received, Receiver
 from corgi._internal import RETRY_OF, Handover, continuing, limits, seconds
-from corgi.base import end_notices
+from corgi.base.jobs import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.delays import is_delayed, publish_delayed
 from corgi.contrib.jobs.lifecycle import follow_up_headers, job_id, retry_headers, start

@@ -16,9 +16,9 @@ import msgspec
 
 from corgi import Corgi, CorgiError
 from corgi._internal import history_of, prepared_messages_of
-from corgi.base.decoding import decode_or_none
 from corgi.base.limits import MIB
-from corgi.base.topic_names import check_topic_name
+from corgi.base.support.decoding import decode_or_none
+from corgi.base.topics.topic_names import check_topic_name
 from corgi.contrib.jobs.topics import ensure_topic
 from corgi.contrib.stored_outbox.rows import Claim, ClaimPage, Mark, Position
 

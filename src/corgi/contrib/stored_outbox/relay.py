@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of, retrieve_exception
-from corgi.base.backoff import Backoff
+from corgi.base.support.backoff import Backoff
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.stored_outbox.rows import MESSAGE_FAULTS, Lane, first_partition
 from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact, Witness

@@ -23,8 +23,8 @@ from corgi._internal import (
     send_outbox_value,
     submit_outbox_job,
 )
-from corgi.base.part_names import results_name
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.part_names import results_name
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.contrib.stored_outbox.rows import MESSAGE_FAULTS, JobRequest, Mark, Row, ValueRequest, redirected
 
 PATIENCE_S = 10.0  # for which a value waits for its job before its row gets an error

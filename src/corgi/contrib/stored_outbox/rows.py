@@ -41,10 +41,11 @@ from corgi._internal import (
     unlocated,
     with_current_trace,
 )
-from corgi.base import job_results, partitioners
+from corgi.base.jobs import job_results
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.murmur2 import murmur2
 from corgi.base.records import Header
+from corgi.base.topics import partitioners
+from corgi.base.topics.murmur2 import murmur2
 
 TABLE: Final = "corgi_stored_outbox"
 IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity

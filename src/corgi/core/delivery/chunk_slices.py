@@ -6,8 +6,8 @@ from bisect import bisect_right
 from operator import sub
 from typing import NamedTuple
 
-from corgi.base.chunks import Directory
-from corgi.base.command import Buffer
+from corgi.base.batches.chunks import Directory
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Offset
 from corgi.core.delivery.limits import CHUNKED_PER_BATCH, JOIN_PINNED_RATIO
 from corgi.core.delivery.ports import BatchEntry

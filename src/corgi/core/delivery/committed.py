@@ -12,8 +12,14 @@ from __future__ import annotations
 
 import struct
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, PREFIX_BYTES, patched_prefix
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import (
+    ATTRIBUTE_CONTROL,
+    ATTRIBUTE_TRANSACTIONAL,
+    HEADER_BYTES,
+    PREFIX_BYTES,
+    patched_prefix,
+)
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.core.delivery.chunk_slices import slice_of

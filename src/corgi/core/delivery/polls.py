@@ -13,10 +13,10 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.objects import is_object
 from corgi.base.ports import ClientSession
 from corgi.core.delivery.limits import FRAME_BATCHES, POLL_BATCHES_MAX, POLLS_MAX
 from corgi.core.delivery.parts import Part, PartAnswer

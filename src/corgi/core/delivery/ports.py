@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Protocol, TypeVar
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.filters import Filter
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, Slot, TopicId
+from corgi.base.topics.filters import Filter
 
 
 class BatchEntry(Protocol):

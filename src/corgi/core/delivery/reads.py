@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.batches.objects import FIRST_OBJECT
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
-from corgi.base.objects import FIRST_OBJECT
 from corgi.core.delivery.chunk_slices import slice_of
 from corgi.core.delivery.limits import AHEAD_VALUES, JOIN_BATCH_BYTES, JOIN_PINNED_RATIO
 from corgi.core.delivery.ports import AppliedLog

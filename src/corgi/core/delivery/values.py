@@ -17,10 +17,10 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Protocol
 
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import FIRST_OBJECT
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
-from corgi.base.objects import FIRST_OBJECT
 from corgi.base.wake import NO_WAKE
 from corgi.core.delivery.limits import (
     AHEAD_BYTES,

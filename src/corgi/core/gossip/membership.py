@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from math import ceil, log2
 from typing import NamedTuple
 
-from corgi.base.gossip import INCARNATION_MAX, NOBODY, Kind, Packet, Rumour, Status
+from corgi.base.cluster.gossip import INCARNATION_MAX, NOBODY, Kind, Packet, Rumour, Status
 from corgi.base.ids import NodeId
 from corgi.base.ports import Random
 from corgi.core.gossip.probes import FAIL_S, PROBE_S, Probes, Step

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from corgi.base.gossip import NOBODY, RUMOURS_MAX, Rumour, Status
+from corgi.base.cluster.gossip import NOBODY, RUMOURS_MAX, Rumour, Status
 from corgi.base.ids import NodeId
 from corgi.base.limits import GOSSIP_BYTES_S
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import crc32c
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind

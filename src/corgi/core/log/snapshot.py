@@ -1,7 +1,8 @@
 """Binary format of a snapshot: a header followed by checksummed sections (ADR 1, ADR 4).
 
-``state.snapshot`` defines the sections of the replicated state. The node-local sections, such as the positions of slots
-in the node's log, are defined here. A file is complete if and only if it ends with the section count.
+``state.snapshots.snapshot`` defines the sections of the replicated state. The node-local sections, such as the
+positions of slots in the node's log, are defined here. A file is complete if and only if it ends with the section
+count.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from itertools import chain, starmap
 import crc32c
 
 from corgi.base import levels
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.levels import Level

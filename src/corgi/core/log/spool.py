@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import crc32c
 
-from corgi.base.command import Buffer, decode_data, encode_data
+from corgi.base.cluster.command import Buffer, decode_data, encode_data
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.ports import SpoolName
 

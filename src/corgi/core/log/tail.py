@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB, TAIL_BYTES_MAX
 

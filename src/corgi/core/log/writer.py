@@ -20,12 +20,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import InvariantError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import COMMAND_BYTES_MAX, KIB, MIB, SEGMENT_BYTES
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.core.log.record import (
     ALIGNMENT,
     BATCH_HEADER_BYTES,

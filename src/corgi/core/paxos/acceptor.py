@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
+from corgi.base.cluster.replica_sets import may_change_set
 from corgi.base.errors import InvariantError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.base.limits import LINK_BYTES_S, PROMISE_CHUNK_BYTES
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.base.replica_sets import may_change_set
 from corgi.core.paxos.host import Host
 from corgi.core.paxos.messages import Accepted, Promise
 

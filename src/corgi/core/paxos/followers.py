@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import FLIGHT_BYTES_MAX, HEDGE_S, RETRANSMIT_MAX_S, RETRANSMIT_S, SLOW_BYTES_S
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.core.paxos.host import Host
 from corgi.core.paxos.leader import Flight, Tenure
 from corgi.core.paxos.messages import Accept, Commit

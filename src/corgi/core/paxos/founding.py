@@ -22,9 +22,16 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
+from corgi.base.cluster.incarnation import (
+    EARLIER_RELEASE,
+    NO_BALLOT,
+    UPGRADED,
+    FoundingState,
+    Incarnation,
+    same_history,
+)
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import EARLIER_RELEASE, NO_BALLOT, UPGRADED, FoundingState, Incarnation, same_history
 
 RETRY_S = 0.5  # without progress before the lowest node starts a new ballot; each further node waits as long again
 

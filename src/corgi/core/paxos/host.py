@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord
 from corgi.core.paxos.messages import Accept, PeerMessage

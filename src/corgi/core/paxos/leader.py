@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
+from corgi.base.cluster.replica_sets import may_change_set
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, NodeId, Slot, ballot_node, ballot_round
-from corgi.base.replica_sets import may_change_set
 from corgi.core.paxos.acceptor import Vote
 from corgi.core.paxos.messages import Promise
 from corgi.core.paxos.quorum import Members

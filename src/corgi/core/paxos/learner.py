@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.command import Buffer, check_value, same_bytes
+from corgi.base.cluster.command import Buffer, check_value, same_bytes
+from corgi.base.cluster.replica_sets import may_change_set
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import RETRANSMIT_MAX_S
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.base.replica_sets import may_change_set
 from corgi.core.paxos.acceptor import Acceptor
 from corgi.core.paxos.host import Host
 from corgi.core.paxos.messages import Learn, Learned

@@ -10,8 +10,8 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Origin, Slot
-from corgi.base.replica_sets import ReplicaSet
 
 
 class PeerMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):

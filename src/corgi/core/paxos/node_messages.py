@@ -11,12 +11,12 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from corgi.base.gossip import Packet
+from corgi.base.cluster.gossip import Packet
+from corgi.base.cluster.impairments import Impairment
+from corgi.base.cluster.incarnation import FoundingState
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot
-from corgi.base.impairments import Impairment
-from corgi.base.incarnation import FoundingState
 from corgi.base.levels import FIRST, Level
-from corgi.base.replica_sets import ReplicaSet
 from corgi.core.paxos.messages import PeerMessage
 
 
@@ -75,7 +75,7 @@ class AskMeta(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class MetaUpdate(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Changes to topics and nodes. The payload is a ``state.catalog.Update``."""
+    """Changes to topics and nodes. The payload is a ``state.metadata.catalog.Update``."""
 
     TYPE: ClassVar[int] = 83
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
+from corgi.base.cluster.replica_sets import may_change_set
 from corgi.base.errors import InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_round, make_ballot
-from corgi.base.replica_sets import may_change_set
 from corgi.core.paxos.acceptor import Acceptor
 from corgi.core.paxos.followers import Followers
 from corgi.core.paxos.host import Host

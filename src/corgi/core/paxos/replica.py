@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from corgi.base.command import Buffer, check_value, same_bytes
+from corgi.base.cluster.command import Buffer, check_value, same_bytes
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.core.paxos.acceptor import Acceptor

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from corgi.base.ids import Slot
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 
 GROWTH = 4
 

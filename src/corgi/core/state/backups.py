@@ -10,9 +10,9 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from corgi.base.command import Buffer
-from corgi.base.decoding import decode_or_none
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Slot
+from corgi.base.support.decoding import decode_or_none
 
 CUTS_MAX = 1024  # remembered cuts; a backup is incremental only relative to one of them
 

@@ -14,10 +14,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from corgi.base.command import Buffer
-from corgi.base.decoding import decode_or_none
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Ballot, NodeId, Offset, TopicId
 from corgi.base.levels import Level
+from corgi.base.support.decoding import decode_or_none
 
 Unsigned16 = Annotated[int, Meta(ge=0, le=2**16 - 1)]
 Unsigned32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]

@@ -10,21 +10,29 @@ from typing import Any, cast
 import msgspec
 
 from corgi.base import levels
-from corgi.base.command import FORMAT_VERSION, Item
-from corgi.base.declarations import Origin
-from corgi.base.decoding import decode_or_none
+from corgi.base.cluster.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.jobs.declarations import Origin
 from corgi.base.levels import Level
-from corgi.core.state.dedup import BatchEntry, DedupEntry, Freed, Published, ReservedEntry, RetryEntry, UniqueEntry
-from corgi.core.state.freeze import check_not_frozen
+from corgi.base.support.decoding import decode_or_none
+from corgi.core.state.consumers.reset_steps import ResetStep, stage_step
+from corgi.core.state.delays.dedup import (
+    BatchEntry,
+    DedupEntry,
+    Freed,
+    Published,
+    ReservedEntry,
+    RetryEntry,
+    UniqueEntry,
+)
+from corgi.core.state.delays.schedules import Deleted, Fired, Phase, Schedule, Transition
 from corgi.core.state.group_state import GroupState
+from corgi.core.state.mirroring.freeze import check_not_frozen
 from corgi.core.state.outcomes import AppendResult
-from corgi.core.state.reset_steps import ResetStep, stage_step
-from corgi.core.state.schedules import Deleted, Fired, Phase, Schedule, Transition
-from corgi.core.state.settled import with_ranges
-from corgi.core.state.settlement_records import SettledKey
-from corgi.core.state.unique_names import has_ended
+from corgi.core.state.queues.settled import with_ranges
+from corgi.core.state.queues.settlement_records import SettledKey
+from corgi.core.state.queues.unique_names import has_ended
 
 Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition | ResetStep
 Commit = Callable[[Sequence[AppendResult]], None]

@@ -13,18 +13,18 @@ from hashlib import blake2b
 
 import msgspec
 
-from corgi.base.directory import Directory, TokenRecord, UserRecord
-from corgi.core.state.blocks import ChunkColumns
-from corgi.core.state.cursors import NO_RESET
-from corgi.core.state.dedup import DedupIds
-from corgi.core.state.ending_ranges import Chunk, EndingRanges
+from corgi.base.auth.directory import Directory, TokenRecord, UserRecord
+from corgi.core.state.consumers.cursors import NO_RESET
+from corgi.core.state.delays.dedup import DedupIds
+from corgi.core.state.delays.schedules import Schedule
+from corgi.core.state.delays.timer_history import TimerHistory
+from corgi.core.state.delays.timer_table import TimerTable
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.index import Cleaned
-from corgi.core.state.nodes import View
-from corgi.core.state.schedules import Schedule
-from corgi.core.state.settled import PIECE, Settled
-from corgi.core.state.timer_history import TimerHistory
-from corgi.core.state.timer_table import TimerTable
+from corgi.core.state.metadata.nodes import View
+from corgi.core.state.partitions.blocks import ChunkColumns
+from corgi.core.state.partitions.index import Cleaned
+from corgi.core.state.queues.ending_ranges import Chunk, EndingRanges
+from corgi.core.state.queues.settled import PIECE, Settled
 
 # Process-local fields: pending notifications for readers and snapshots, search bounds, indexes, and the
 # undo log of the current command.

@@ -9,7 +9,8 @@ import struct
 from collections.abc import Callable
 
 from corgi.base import errors, levels
-from corgi.base.batch import (
+from corgi.base.auth.directory import EMPTY
+from corgi.base.batches.batch import (
     ATTRIBUTE_LOG_APPEND_TIME,
     ATTRIBUTE_TRANSACTIONAL,
     HEADER_BYTES,
@@ -17,10 +18,9 @@ from corgi.base.batch import (
     MAGIC,
     parse_header,
 )
-from corgi.base.batch_digests import DIGEST_FROM, DIGEST_TO, digest_of, is_stated
-from corgi.base.command import NO_WRITER, Buffer
-from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
-from corgi.base.directory import EMPTY
+from corgi.base.batches.batch_digests import DIGEST_FROM, DIGEST_TO, digest_of, is_stated
+from corgi.base.cluster.command import NO_WRITER, Buffer
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.errors import CorgiError
 from corgi.base.ids import (
     CHECKPOINTS,
@@ -38,38 +38,38 @@ from corgi.base.ids import (
     Slot,
     TopicId,
 )
+from corgi.base.jobs.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.limits import BATCH_BYTES_MAX, CLOCK_SKEW_MS_MAX
-from corgi.base.offset_ranges import Range
-from corgi.base.replica_sets import ReplicaSet
-from corgi.base.tuples import new
-from corgi.core.state import job_endings
+from corgi.base.support.offset_ranges import Range
+from corgi.base.support.tuples import new
+from corgi.core.state.atomic.partition_transactions import Aborted, PartitionTransactions
+from corgi.core.state.atomic.queue_transactions import QueueTransactions
+from corgi.core.state.atomic.transaction_records import TransactionRecords
+from corgi.core.state.atomic.transactions import Transactions
 from corgi.core.state.backups import NO_BACKUPS
-from corgi.core.state.consumer_groups import ConsumerGroups, set_times
-from corgi.core.state.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
-from corgi.core.state.dedup import DedupIds
-from corgi.core.state.ending_ranges import EndingRanges, Reason
-from corgi.core.state.freeze import check_not_frozen
-from corgi.core.state.group_uses import check_first_worker
-from corgi.core.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
-from corgi.core.state.nodes import Nodes, has_node_records
+from corgi.core.state.consumers.consumer_groups import ConsumerGroups, set_times
+from corgi.core.state.consumers.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
+from corgi.core.state.consumers.group_uses import check_first_worker
+from corgi.core.state.delays.dedup import DedupIds
+from corgi.core.state.delays.schedules import Schedules
+from corgi.core.state.delays.timers import Timers
+from corgi.core.state.metadata.nodes import Nodes, has_node_records
+from corgi.core.state.metadata.producer_names import ProducerNames
+from corgi.core.state.metadata.topics import Topics
+from corgi.core.state.mirroring.freeze import check_not_frozen
 from corgi.core.state.outcomes import AppendResult, Window
-from corgi.core.state.partition_transactions import Aborted, PartitionTransactions
-from corgi.core.state.producer_names import ProducerNames
-from corgi.core.state.producers import Producer, judge
-from corgi.core.state.queue_transactions import QueueTransactions
+from corgi.core.state.partitions.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
+from corgi.core.state.partitions.producers import Producer, judge
+from corgi.core.state.partitions.store_ownership import NO_STORE_STATE
+from corgi.core.state.partitions.stored_objects import NO_OBJECTS
+from corgi.core.state.queues import job_endings
+from corgi.core.state.queues.ending_ranges import EndingRanges, Reason
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settled_sets import SettledSets, check_no_join, is_standby
+from corgi.core.state.queues.settlement_records import SettledKey, as_applied
+from corgi.core.state.queues.trace_notes import TRACE_NOTE
 from corgi.core.state.retry_horizon import RetryHorizon
-from corgi.core.state.schedules import Schedules
-from corgi.core.state.settled import Settled
-from corgi.core.state.settled_sets import SettledSets, check_no_join, is_standby
-from corgi.core.state.settlement_records import SettledKey, as_applied
-from corgi.core.state.store_ownership import NO_STORE_STATE
-from corgi.core.state.stored_objects import NO_OBJECTS
 from corgi.core.state.timeline import Timeline
-from corgi.core.state.timers import Timers
-from corgi.core.state.topics import Topics
-from corgi.core.state.trace_notes import TRACE_NOTE
-from corgi.core.state.transaction_records import TransactionRecords
-from corgi.core.state.transactions import Transactions
 
 # Batch header fields: length, magic, attributes, last offset delta, max timestamp, producer id, epoch, sequence, count
 _FIELDS = struct.Struct(">8xi4xb4xhi8xqqhii")

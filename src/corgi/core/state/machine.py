@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable
 
 from corgi.base import errors, levels
-from corgi.base.command import (
+from corgi.base.cluster.command import (
     ANY_WRITER,
     APPEND_ENTRY,
     COMMAND_HEADER,
@@ -30,25 +30,25 @@ from corgi.base.command import (
     Buffer,
     CommandKind,
 )
+from corgi.base.cluster.replica_sets import changed, may_change_set
 from corgi.base.errors import InvariantError
 from corgi.base.ids import Elapsed, GroupId, Origin, Slot, TopicId
 from corgi.base.limits import CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-from corgi.base.replica_sets import changed, may_change_set
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.core.state import rules
-from corgi.core.state.chunking import apply_chunked
+from corgi.core.state.atomic.transaction_rules import apply_marker
 from corgi.core.state.commands import FLAG_ATOMIC
-from corgi.core.state.compaction import apply_compacted
-from corgi.core.state.copied_jobs import apply_copied_jobs
-from corgi.core.state.directory import apply_users
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.index import Dropped, PartitionLog
-from corgi.core.state.mirrored import apply_mirrored
-from corgi.core.state.offloading import apply_offloaded, apply_ownership
+from corgi.core.state.metadata.directory import apply_users
+from corgi.core.state.mirroring.copied_jobs import apply_copied_jobs
+from corgi.core.state.mirroring.mirrored import apply_mirrored
 from corgi.core.state.outcomes import AppendResult, Outcome, admit
-from corgi.core.state.reclaim import apply_reclaim
-from corgi.core.state.spooled import apply_spooled
-from corgi.core.state.transaction_rules import apply_marker
+from corgi.core.state.partitions.chunking import apply_chunked
+from corgi.core.state.partitions.compaction import apply_compacted
+from corgi.core.state.partitions.index import Dropped, PartitionLog
+from corgi.core.state.partitions.offloading import apply_offloaded, apply_ownership
+from corgi.core.state.partitions.reclaim import apply_reclaim
+from corgi.core.state.partitions.spooled import apply_spooled
 
 __all__ = ["AppendResult", "Machine", "Outcome"]
 

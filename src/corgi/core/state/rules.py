@@ -10,15 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from corgi.base import errors, levels, mirrors
-from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
+from corgi.base import errors, levels
+from corgi.base.cluster.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
 from corgi.base.errors import CorgiError
-from corgi.base.handover import DRAINING
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import APPLY_PER_TURN, PARTITIONS_MAX
-from corgi.base.topic_settings import ParsedSettings
-from corgi.core.state import early_progress
+from corgi.base.mirroring import mirrors
+from corgi.base.mirroring.handover import DRAINING
+from corgi.base.topics.topic_settings import ParsedSettings
+from corgi.core.state.atomic.transaction_rules import apply_open
 from corgi.core.state.backups import decode_barrier
 from corgi.core.state.commands import (
     GuardKind,
@@ -39,20 +40,20 @@ from corgi.core.state.commands import (
     decode_timers_guard,
     decode_topic_guard,
 )
-from corgi.core.state.compaction import note_unchecked, restart_incomplete
-from corgi.core.state.cursors import CursorKey
+from corgi.core.state.consumers.cursors import CursorKey
+from corgi.core.state.consumers.group_uses import check_subscriber
+from corgi.core.state.consumers.reset_steps import promised_partition
 from corgi.core.state.data_records import DataRecordKind, stage_records
-from corgi.core.state.dedup import SWEEP
+from corgi.core.state.delays.dedup import SWEEP
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.group_uses import check_subscriber
-from corgi.core.state.index import MirrorState, PartitionLog
 from corgi.core.state.legacy_log_time import set_time_back
+from corgi.core.state.mirroring import early_progress
 from corgi.core.state.outcomes import AppendResult
-from corgi.core.state.reclaim import apply_trim_settled
-from corgi.core.state.reset_steps import promised_partition
-from corgi.core.state.settlement_records import SettledKey
-from corgi.core.state.transaction_rules import apply_open
-from corgi.core.state.unique_names import follow_fired, has_ended
+from corgi.core.state.partitions.compaction import note_unchecked, restart_incomplete
+from corgi.core.state.partitions.index import MirrorState, PartitionLog
+from corgi.core.state.partitions.reclaim import apply_trim_settled
+from corgi.core.state.queues.settlement_records import SettledKey
+from corgi.core.state.queues.unique_names import follow_fired, has_ended
 
 UNSUPPORTED = errors.BY_CODE["unsupported-version"].number
 MALFORMED = errors.INVALID_ARGUMENT
@@ -489,7 +490,7 @@ def _coordinator(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _reconfigure(state: GroupState, _: Buffer) -> Verdict:
-    """Report the outcome only. The replica set change is applied for the whole value (``base.replica_sets``)."""
+    """Report the outcome only. The change is applied for the whole value (``base.cluster.replica_sets``)."""
     if state.level < levels.REPLICA_SETS:
         return _unsupported(CommandKind.RECONFIGURE)
     if state.replica_set.slot != state.applied:

@@ -6,7 +6,7 @@ import msgspec
 from litestar import delete, get, put
 from litestar.params import JSONBody
 
-from corgi.base.filters import filter_of
+from corgi.base.topics.filters import filter_of
 from corgi.gateway.api.common import Client, GroupPath, TopicPath
 
 _Value = str | dict[str, str]

@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 from corgi import QueueControls, QueueDescription, QueueStats
 from corgi._internal import HOT_MAX
 from corgi.base.errors import CorgiError
-from corgi.base.queue_controls import CONCURRENCY_MAX
+from corgi.base.jobs.queue_controls import CONCURRENCY_MAX
 from corgi.gateway.api.common import (
     After,
     Client,

@@ -21,8 +21,8 @@ from corgi._internal import (
     send_or_refuse,
     snapshot_of,
 )
-from corgi.base.flows import NAME_CHARACTERS_MAX
-from corgi.base.job_results import State
+from corgi.base.jobs.flows import NAME_CHARACTERS_MAX
+from corgi.base.jobs.job_results import State
 from corgi.gateway.api.common import DURATION_PATTERN, Client, Name, Shared, TopicPath, bytes_of, seconds_of
 from corgi.gateway.api.publishing import ABSENT, Options, single_message, value_of
 from corgi.gateway.api.reading import ready_event

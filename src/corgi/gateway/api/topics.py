@@ -13,7 +13,7 @@ from msgspec import Meta
 from corgi import GroupDescription, GroupSummary, Lateness, StoredSize, TopicDescription, TopicSettings
 from corgi._internal import as_datetime
 from corgi.base.errors import CorgiError
-from corgi.base.topic_kinds import TopicKind
+from corgi.base.topics.topic_kinds import TopicKind
 from corgi.gateway.api.common import (
     After,
     Client,

@@ -7,7 +7,7 @@ import io
 from collections.abc import AsyncIterable, AsyncIterator
 
 from corgi import Message
-from corgi.base import dead_letters
+from corgi.base.jobs import dead_letters
 from corgi.gateway.console.formats import iso, visible
 
 COLUMNS = ("topic", "partition", "offset", "time", "key", "value", "headers", "error")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corgi import TopicDescription
 from corgi._internal import is_function_of
-from corgi.base.job_results import GROUP_DEFAULT
+from corgi.base.jobs.job_results import GROUP_DEFAULT
 
 
 def app_of(topic: TopicDescription) -> str:

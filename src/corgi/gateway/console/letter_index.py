@@ -15,10 +15,11 @@ from itertools import islice
 from typing import NamedTuple
 
 from corgi import Backlog, Corgi, DeadLetter, DeadLetters, Message, TopicDescription
-from corgi.base import dead_letters, part_names
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import dead_letters
 from corgi.base.limits import KIB
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics import part_names
+from corgi.base.topics.topic_settings import ParsedSettings
 
 PATTERNS_MAX = 100  # further patterns are counted together
 LETTERS_MAX = 2_000_000

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from corgi import Corgi, DeadLetters, GroupDescription, GroupSummary, GroupUnit, Identity, Resolution, TopicDescription
 from corgi._internal import count_messages
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import LetterTopic, letter_topics
-from corgi.base.part_names import is_bookkeeper
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.letter_topics import LetterTopic, letter_topics
+from corgi.base.topics.part_names import is_bookkeeper
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.callers import Credentials
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.functions import is_function

@@ -9,7 +9,7 @@ from functools import cache
 import jinja2
 from markupsafe import Markup
 
-from corgi.base.formatting import format_bytes
+from corgi.base.support.formatting import format_bytes
 from corgi.gateway.console import charts, formats, payloads
 
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from corgi._internal import is_duration, setting_text
 from corgi.base.errors import CorgiError
-from corgi.base.setting_values import INT64_MAX, UNLIMITED, integer
-from corgi.base.topic_settings import PUBLIC
+from corgi.base.topics.setting_values import INT64_MAX, UNLIMITED, integer
+from corgi.base.topics.topic_settings import PUBLIC
 
 _UNITS = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
 

@@ -10,7 +10,7 @@ from corgi import Corgi
 from corgi._internal import count_messages, write_call
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.sqs import shapes
 from corgi.gateway.sqs.attributes import COUNTS, NAMES, attributes_of, changed, settings_for
 from corgi.gateway.sqs.errors import SqsError, invalid, missing, within

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.bodies import decode_json
 from corgi.gateway.sqs.errors import SqsError, invalid
 from corgi.gateway.sqs.queues import ATTRIBUTE, NUMBERS, Call, Queue, find_queue, name_in_arn

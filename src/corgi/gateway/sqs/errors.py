@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from corgi.base.errors import CorgiError
-from corgi.base.quoting import shorten_arguments
+from corgi.base.support.quoting import shorten_arguments
 from corgi.gateway.problems import DETAIL_CHARS_MAX, status_of
 
 Name = Literal[

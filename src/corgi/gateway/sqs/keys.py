@@ -23,7 +23,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from corgi.base.auth import tokens
-from corgi.base.directory import TOKEN_ID_BYTES
+from corgi.base.auth.directory import TOKEN_ID_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.server.machine_files import write_files

@@ -22,10 +22,10 @@ import msgspec
 
 from corgi import Corgi, Leased, Message, Receipt, Verdict
 from corgi._internal import count_messages, replay_copies
-from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import token_of
-from corgi.base.origin_headers import DEDUP_ID
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.job_results import token_of
+from corgi.base.jobs.origin_headers import DEDUP_ID
 from corgi.gateway.problems import logger
 from corgi.gateway.sqs import records
 from corgi.gateway.sqs.administration import sources_of

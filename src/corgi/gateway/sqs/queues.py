@@ -16,7 +16,7 @@ from corgi import Corgi
 from corgi._internal import cached_settings
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.context import Gateway
 from corgi.gateway.sqs.errors import SqsError, missing
 from corgi.gateway.sqs.login import Login

@@ -14,8 +14,8 @@ from struct import pack
 from typing import Any
 
 from corgi import Leased, Message
-from corgi.base import dead_letters
-from corgi.base.origin_headers import DEDUP_ID
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.origin_headers import DEDUP_ID
 from corgi.gateway.sqs.errors import SqsError, invalid
 from corgi.gateway.sqs.query import NOT_XML
 from corgi.gateway.sqs.queues import ACCOUNT, Call, Queue

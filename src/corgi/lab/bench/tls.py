@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from corgi.base.node_names import default_name
+from corgi.base.auth.node_names import default_name
 from corgi.client.corgi import Corgi, connect
 from corgi.client.transport.endpoint import TLS, resolve
 from corgi.lab.bench.publish import PublishOptions, publish_latency

@@ -15,7 +15,7 @@ from corgi.server.local_node import STOP_TIMEOUT_S, LocalNode, close_pipes
 
 WAITING = """
 import json, os, runpy, sys
-import corgi.cli.main, corgi.cli.server, corgi.server.joining, corgi.server.processes
+import corgi.cli.main, corgi.cli.programs.server, corgi.server.joining, corgi.server.processes
 print(flush=True)
 if line := sys.stdin.readline():
     log, *sys.argv = json.loads(line)

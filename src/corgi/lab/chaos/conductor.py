@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from corgi.base.cluster.replica_sets import REPLICAS_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX
-from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.client.corgi import Corgi, connect
 from corgi.lab.chaos import queue_clients
 from corgi.lab.chaos.client_processes import AVAILABLE, TOPIC, ClientProcesses, Load

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from urllib.parse import quote, urlencode
 
-from corgi.base.address import Address
+from corgi.base.cluster.address import Address
 from corgi.client.transport.endpoint import TLS_SCHEME
 from corgi.lab.chaos.cluster import ChaosCluster
 from corgi.lab.chaos.node_process import UNIT_COMMAND

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from corgi.base.impairments import Cause
+from corgi.base.cluster.impairments import Cause
 from corgi.lab.chaos.cluster import ChaosCluster
 from corgi.lab.chaos.network import Network
 

@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 from unittest import mock
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.lab.chaos.namespace import enter

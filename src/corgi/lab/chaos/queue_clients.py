@@ -13,10 +13,10 @@ from typing import Any, Literal
 
 from msgspec import structs
 
-from corgi.base import partitioners
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.base.partitioners import partition_of
+from corgi.base.topics import partitioners
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.corgi import Corgi, connect
 from corgi.client.publish.timers import Timer
 from corgi.lab.chaos.recorder import Recorder

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from corgi.base import levels
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, NodeId, Slot, next_boot
 from corgi.base.levels import Level
 from corgi.base.limits import APPLY_PER_TURN, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
@@ -19,7 +19,7 @@ from corgi.core.log.record import LogIdentity
 from corgi.core.paxos.learner import FAR_SLOTS
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.machine import Machine
-from corgi.core.state.nodes import Nodes, View
+from corgi.core.state.metadata.nodes import Nodes, View
 from corgi.lab.sim.checks.chunks import Chunks
 from corgi.lab.sim.checks.disk_memory import DiskMemory
 from corgi.lab.sim.checks.elapsed_time import ElapsedTimeCheck

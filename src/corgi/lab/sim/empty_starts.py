@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from corgi.base.cluster.incarnation import FoundingState, Incarnation
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.core.paxos.founding import Founding
 from corgi.lab.sim.cluster import Cluster
 

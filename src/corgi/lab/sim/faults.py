@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import combinations, permutations
 
-from corgi.base.command import CommandKind
+from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
 from corgi.lab.sim.clients.sessions import Connections
 from corgi.lab.sim.clock_faults import ClockFaults

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
+from corgi.base.cluster.impairments import Cause
 from corgi.base.ids import NodeId
-from corgi.base.impairments import Cause
 from corgi.broker.peers.progress import MachineReading
 from corgi.lab.sim.cluster import Cluster
 from corgi.lab.sim.network import Defect

@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import log
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.core.paxos.messages import PeerMessage
 from corgi.core.paxos.node_messages import Gossip, Heartbeat, LinkProbe, Part

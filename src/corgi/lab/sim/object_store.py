@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
+from corgi.base.batches.objects import Listed, Span, slot_in
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
-from corgi.base.objects import Listed, Span, slot_in
 from corgi.lab.sim.host import StorageHost
 from corgi.lab.sim.world import World
 

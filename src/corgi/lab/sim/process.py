@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import msgspec
 
 from corgi.base import errors, levels
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.levels import Level

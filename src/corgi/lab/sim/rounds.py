@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.core.paxos.messages import PeerMessage, Round
 
 

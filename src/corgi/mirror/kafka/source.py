@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.base.mirrors import OFFSET_MAX, CopiedCursor
+from corgi.base.mirroring.mirrors import OFFSET_MAX, CopiedCursor
 from corgi.broker.kafka import acls
 from corgi.broker.kafka.apis import (
     describe_acls,

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.base.topic_settings import KAFKA_HINTS, KAFKA_REMOTE
+from corgi.base.topics.topic_settings import KAFKA_HINTS, KAFKA_REMOTE
 from corgi.broker.kafka import acls
 from corgi.broker.kafka.apis.describe_acls import Resource
 from corgi.broker.kafka.apis.describe_configs import Config

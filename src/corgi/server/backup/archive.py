@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from corgi.base.command import check_value
+from corgi.base.cluster.command import check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.core.state.machine import Machine

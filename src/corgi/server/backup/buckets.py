@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
-from corgi.base.backoff import Backoff
+from corgi.base.batches.objects import Listed, Span
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
-from corgi.base.objects import Listed, Span
+from corgi.base.support.backoff import Backoff
 from corgi.server.backup.bucket_clients import resolve_bucket
 
 # The parts of a failed multipart upload are billed until a lifecycle rule removes them, so parts are used only

@@ -12,13 +12,13 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base import levels
+from corgi.base.batches.objects import is_object
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import GROUPS_MAX, MEMORY_GROUPS_MAX
-from corgi.base.objects import is_object
 from corgi.core.log.snapshot import decode_header, read_sections
 from corgi.core.state.machine import Machine
-from corgi.core.state.snapshot_restore import Restorer
+from corgi.core.state.snapshots.snapshot_restore import Restorer
 
 FORMAT = 1
 MANIFESTS = "backups"

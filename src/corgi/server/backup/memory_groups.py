@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.core.log.snapshot import encode_snapshot
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import Settled
-from corgi.core.state.snapshot import Capture
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.snapshots.snapshot import Capture
 
 
 def without_messages(full: Machine) -> Machine:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corgi.base.cluster.incarnation import LOST_EPOCHS_MAX
 from corgi.base.ids import LeaderEpoch
-from corgi.base.incarnation import LOST_EPOCHS_MAX
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, StoredRoster, decode_record, encode_record
 from corgi.core.state.machine import Machine
 

@@ -9,9 +9,9 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from corgi.base.cluster.incarnation import Incarnation, same_history
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_bytes
-from corgi.base.incarnation import Incarnation, same_history
+from corgi.base.support.formatting import format_bytes
 from corgi.client.admin.health import linked_nodes, survey
 from corgi.server.backup.restore import REPLACED
 from corgi.server.runtime.folder import IDENTITY, LOCK, SPOOL, Identity, lock_folder, read_identity

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import META
 from corgi.broker.transactions import record_format
 from corgi.broker.transactions.record_format import Phase
+from corgi.core.state.atomic.transaction_records import TRANSACTION
+from corgi.core.state.atomic.transaction_rules import encode_marker
 from corgi.core.state.machine import Machine
-from corgi.core.state.nodes import encode_changes, policy_change
-from corgi.core.state.transaction_records import TRANSACTION
-from corgi.core.state.transaction_rules import encode_marker
+from corgi.core.state.metadata.nodes import encode_changes, policy_change
 
 PADDING_RECORDS = 1_000  # per batch
 

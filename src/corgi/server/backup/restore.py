@@ -21,27 +21,27 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from corgi.base import levels
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import FIRST_OBJECT, folder_of, is_object, name_of
+from corgi.base.cluster.command import Buffer
+from corgi.base.cluster.incarnation import FoundingState, Start
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, SEGMENT_BYTES
-from corgi.base.objects import FIRST_OBJECT, folder_of, is_object, name_of
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName
-from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.paxos_groups.values import checksum_of
 from corgi.core.log.record import LogIdentity
 from corgi.core.log.slots import SlotTable
 from corgi.core.log.snapshot import encode_snapshot, stem
 from corgi.core.log.writer import BATCH_BYTES_MAX, Journal
-from corgi.core.state.cluster_settings import STORE_LOCATION, STORE_TARGET
-from corgi.core.state.directory import with_unconfirmed_tokens
 from corgi.core.state.machine import Machine
-from corgi.core.state.nodes import GroupPlacement, Nodes
-from corgi.core.state.settled import NOTHING
-from corgi.core.state.snapshot import Capture
-from corgi.core.state.store_ownership import LOST_MAX
-from corgi.core.state.stored_objects import Prefix
+from corgi.core.state.metadata.cluster_settings import STORE_LOCATION, STORE_TARGET
+from corgi.core.state.metadata.directory import with_unconfirmed_tokens
+from corgi.core.state.metadata.nodes import GroupPlacement, Nodes
+from corgi.core.state.partitions.store_ownership import LOST_MAX
+from corgi.core.state.partitions.stored_objects import Prefix
+from corgi.core.state.queues.settled import NOTHING
+from corgi.core.state.snapshots.snapshot import Capture
 from corgi.server.backup.archive import Archive
 from corgi.server.backup.layout import GroupBackup, Manifest, live_slots
 from corgi.server.backup.old_clients import fence_old_clients

@@ -17,17 +17,17 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from pathlib import Path
 
-from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.cluster.incarnation import REPLACED_MAX, FoundingState, Incarnation, same_history
+from corgi.base.cluster.replica_sets import REPLICAS_MAX, ReplicaSet
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_origin
-from corgi.base.incarnation import REPLACED_MAX, FoundingState, Incarnation, same_history
-from corgi.base.objects import is_object
-from corgi.base.replica_sets import REPLICAS_MAX, ReplicaSet
 from corgi.broker.membership.moves import REPLICAS
 from corgi.broker.paxos_groups.group import Group
-from corgi.core.state.directory import with_unconfirmed_tokens
 from corgi.core.state.machine import Machine
-from corgi.core.state.nodes import NodeRecord, Policy, View
+from corgi.core.state.metadata.directory import with_unconfirmed_tokens
+from corgi.core.state.metadata.nodes import NodeRecord, Policy, View
 from corgi.server.backup.layout import live_slots
 from corgi.server.backup.old_clients import fence_old_clients
 from corgi.server.backup.realign import end_orphaned_transactions, skip_lost_metadata

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 
-from corgi.base.command import check_value
+from corgi.base.cluster.command import check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.client.core.links import Answer

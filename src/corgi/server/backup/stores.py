@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
+from corgi.base.batches.objects import Listed, Span
 from corgi.base.errors import CorgiError
-from corgi.base.objects import Listed, Span
 from corgi.broker.paxos_groups.object_stores import REQUEST_S, SLOWEST_BYTES_PER_S
 from corgi.server.backup.bucket_clients import PARAMETERS
 from corgi.server.backup.buckets import PATIENT, BucketStore, Patience

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from corgi.base.command import Buffer, check_value
+from corgi.base.cluster.command import Buffer, check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.levels import Level

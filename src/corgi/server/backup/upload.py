@@ -15,10 +15,10 @@ import contextlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
+from corgi.base.batches.objects import is_object
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-from corgi.base.objects import is_object
 from corgi.client.transport.shell import Shell
 from corgi.core.state.machine import Machine
 from corgi.server.backup import layout, memory_groups

@@ -8,9 +8,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
-from corgi.base.address import NATIVE_PORT
+from corgi.base.auth.node_names import default_name
+from corgi.base.cluster.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
-from corgi.base.node_names import default_name
 from corgi.server.cluster_folder import ADMIN, ClusterFolder
 from corgi.server.example import new_cluster_id
 from corgi.server.kubernetes.pods import Pods

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
+from corgi.base.cluster.incarnation import Incarnation, same_history
 from corgi.base.errors import CorgiError
-from corgi.base.incarnation import Incarnation, same_history
 from corgi.client.corgi import Corgi
 from corgi.server import logs
 from corgi.server.assemble import Mode

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from corgi.base.address import NATIVE_PORT
+from corgi.base.cluster.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX
 from corgi.server.config import ServerConfig, check

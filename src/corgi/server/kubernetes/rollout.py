@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
-from corgi.base.address import NATIVE_PORT
+from corgi.base.cluster.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
 from corgi.server.kubernetes.members import poll_delays
 from corgi.server.kubernetes.pods import NO_SUCH_NAME, Pods

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 
-from corgi.base.certificate_times import CertificateTimes
+from corgi.base.auth.certificate_times import CertificateTimes
 
 _OWN_CA = "Corgi CA "  # how the names of the CAs of corgi cluster init start
 

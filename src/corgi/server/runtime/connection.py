@@ -16,7 +16,7 @@ from enum import IntEnum
 from functools import partial
 from typing import Protocol, cast
 
-from corgi.base.certificate_times import CertificateTimes
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_LOW, KIB, MIB
 from corgi.server.runtime.certificate_times import certificate_times

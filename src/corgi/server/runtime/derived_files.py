@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from corgi.base import lazy_numpy
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
+from corgi.base.support import lazy_numpy
 from corgi.server.runtime import nowait, platform
 from corgi.server.runtime.bounded_wait import BoundedWait
 from corgi.server.runtime.client_limit import NO_FILES

@@ -14,8 +14,8 @@ from pathlib import Path
 import crc32c
 import msgspec
 
+from corgi.base.auth.directory import EMPTY, Directory
 from corgi.base.auth.tokens import RECOVERY_FILE
-from corgi.base.directory import EMPTY, Directory
 from corgi.server.runtime.durable import replace_file
 from corgi.server.runtime.folder import USERS
 

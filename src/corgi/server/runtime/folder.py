@@ -22,9 +22,9 @@ from typing import Any
 import msgspec
 
 from corgi.base import levels
+from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState, Incarnation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, next_boot
-from corgi.base.incarnation import EARLIER_RELEASE, FoundingState, Incarnation
 from corgi.base.levels import Level
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.core.log.record import DATA_FROM, LogIdentity

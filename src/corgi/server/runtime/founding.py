@@ -8,10 +8,10 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
 
-from corgi.base.backoff import Backoff
+from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
+from corgi.base.support.backoff import Backoff
 from corgi.core.paxos.founding import Founding
 from corgi.core.paxos.node_messages import PeerHello
 

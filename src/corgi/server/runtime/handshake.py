@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from corgi.base import levels
+from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.levels import Level
 from corgi.broker.options import NodeOptions
 from corgi.core.paxos.catalog import PEER_VERSION, PEER_VERSION_MIN

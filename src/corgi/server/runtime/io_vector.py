@@ -6,7 +6,7 @@ import ctypes
 from array import array
 from collections.abc import Sequence
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.limits import KIB
 
 COPY_BELOW_BYTES = 64 * KIB  # smaller buffers are joined, which is cheaper than finding their addresses

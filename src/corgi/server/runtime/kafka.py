@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from corgi.base.auth.credentials import Derivation
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_HIGH, CLIENT_OUTPUT_MAX
 from corgi.broker.kafka import login

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from corgi.base.cluster.memory import MemoryReading
 from corgi.base.limits import KIB
-from corgi.base.memory import MemoryReading
 from corgi.server.runtime.platform import PROC
 
 # A smaller node ignores what other programs use. It could free little, and its refusals would stop the whole cluster.

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.sasl import TOKEN_BYTES_MAX
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import NodeId
 from corgi.base.limits import (

@@ -14,8 +14,8 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
+from corgi.base.batches.objects import Listed, Span
 from corgi.base.errors import CorgiError
-from corgi.base.objects import Listed, Span
 
 THREADS_MAX = 96
 HUNG_S = 5.0

@@ -16,9 +16,9 @@ import random
 from collections.abc import Mapping
 from typing import Protocol
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
+from corgi.base.support.backoff import Backoff
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.core.paxos.node_messages import Knock, PeerHello
 from corgi.server.runtime.connection import FrameConnection

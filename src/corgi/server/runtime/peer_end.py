@@ -21,10 +21,10 @@ from typing import Protocol
 
 import msgspec
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
+from corgi.base.cluster.incarnation import EARLIER_RELEASE
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId
-from corgi.base.incarnation import EARLIER_RELEASE
 from corgi.base.levels import Level
 from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message

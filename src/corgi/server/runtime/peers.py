@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from corgi.base import levels
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
+from corgi.base.cluster.gossip import Kind
 from corgi.base.errors import CorgiError
-from corgi.base.gossip import Kind
 from corgi.base.ids import NodeId
 from corgi.base.levels import Level
 from corgi.base.ports import Message
@@ -26,7 +26,7 @@ from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.core.paxos.founding import Founding
 from corgi.core.paxos.node_messages import Gossip, Heartbeat, PeerHello
-from corgi.core.state.nodes import Nodes
+from corgi.core.state.metadata.nodes import Nodes
 from corgi.server.runtime.connection import FrameConnection
 from corgi.server.runtime.founding import FoundingDriver
 from corgi.server.runtime.handshake import DATA, FOUND, KNOCK, make_hello, same_process

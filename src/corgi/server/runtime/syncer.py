@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from corgi.base.command import Buffer
-from corgi.base.tuples import new
+from corgi.base.cluster.command import Buffer
+from corgi.base.support.tuples import new
 from corgi.server.runtime import platform
 from corgi.server.runtime.io_vector import IoVector
 from corgi.server.runtime.segments import write_fully

@@ -16,7 +16,7 @@ import struct
 from typing import NamedTuple
 
 from corgi.base.limits import KIB
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
 from corgi.server.runtime.io_vector import IoVector
 
 _SETUP, _ENTER = 425, 426  # the same on every architecture

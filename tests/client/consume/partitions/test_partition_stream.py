@@ -7,10 +7,10 @@ from typing import Any, cast
 
 import pytest
 
-from corgi.base.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.ids import Offset, TopicId
-from corgi.base.murmur2 import slice_of
 from corgi.base.records import encode_batch
+from corgi.base.topics.murmur2 import slice_of
 from corgi.client.consume.delivered import AssignedUnit, UnitState
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.partitions.partition_stream import PartitionStream

@@ -9,7 +9,7 @@ import pytest
 from tests.client.consume.runner_variants import MemoryStore
 
 import corgi
-from corgi.cli import sub
+from corgi.cli.messages import sub
 from corgi.client.consume.partitions import parking, streams
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.core.parked_keys import PARKED_MAX

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import (
     BY_CODE,
     BY_NUMBER,
@@ -41,7 +41,7 @@ from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.waits import error_number_of, for_each, submit
 from corgi.core.state.commands import Owner
-from corgi.core.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
+from corgi.core.state.consumers.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 
 ATTEMPTS_MAX = 3  # attempts at a transfer that races with another
 MOVES_MAX = 2  # attempts at a commit whose cursor turns out to have another owner

@@ -28,8 +28,8 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import error_number_of
-from corgi.core.state.consumer_groups import ABSENT
-from corgi.core.state.group_uses import beside_workers
+from corgi.core.state.consumers.consumer_groups import ABSENT
+from corgi.core.state.consumers.group_uses import beside_workers
 
 NAME_MAX = 249
 CLIENT_MAX = 200  # characters of the client id that are used in a member id

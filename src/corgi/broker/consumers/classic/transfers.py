@@ -20,7 +20,7 @@ from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import error_number_of
 from corgi.core.state.commands import Owner
-from corgi.core.state.cursors import Cursor
+from corgi.core.state.consumers.cursors import Cursor
 
 GENERATION_BITS = 16
 RETRY_S = 0.1

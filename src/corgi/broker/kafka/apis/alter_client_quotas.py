@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from corgi.base.directory import Edit
+from corgi.base.auth.directory import Edit
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.apis.alter_user_scram_credentials import IN_FILE
 from corgi.broker.kafka.apis.create_acls import refusal_for_changes, submit

@@ -9,7 +9,7 @@ from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int8
 from corgi.broker.kafka.config_changes import Response, Settings, TopicChange, change
 from corgi.broker.kafka.topic_config import resets_except
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 __all__ = ["API", "Request", "Response"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 
 from corgi.base.auth.credentials import HASHES, credential_from, parse_credential
-from corgi.base.directory import Edit
+from corgi.base.auth.directory import Edit
 from corgi.base.errors import CorgiError
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.apis.create_acls import refusal_for_changes, submit

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.base.directory import Edit
+from corgi.base.auth.directory import Edit
 from corgi.base.errors import CorgiError
 from corgi.broker.kafka.acls import CHANGE_TIMEOUT_S, Entry, change_code, record_from
 from corgi.broker.kafka.api import AnyCall, Api, Call, bodies

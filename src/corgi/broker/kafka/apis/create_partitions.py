@@ -15,7 +15,7 @@ from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16, Int32
 from corgi.broker.kafka.errors import Code, code_of
 from corgi.broker.kafka.results import confirm_topics, failure_of, repeated, results_of, timeout_of, too_many
-from corgi.core.state.settings import check_copy_change
+from corgi.core.state.metadata.settings import check_copy_change
 from corgi.wire.messages import AlterTopic
 
 _FLEXIBLE = 2

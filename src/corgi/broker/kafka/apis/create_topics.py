@@ -14,14 +14,14 @@ from typing import Annotated
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.topic_names import check_topic_name
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_names import check_topic_name
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Since, Tag, Uuid
 from corgi.broker.kafka.errors import Code, code_of
 from corgi.broker.kafka.results import confirm_topics, failure_of, repeated, results_of, timeout_of, too_many
 from corgi.broker.kafka.topic_config import texts_to_record
-from corgi.core.state.declared_settings import UNDECLARED, Declaration
+from corgi.core.state.metadata.declared_settings import UNDECLARED, Declaration
 from corgi.wire.messages import CreateTopic, TopicReply
 
 _FLEXIBLE = 5

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
-from corgi.base.directory import Edit
 from corgi.broker.kafka import acls
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.apis.create_acls import refusal_for_changes, submit

@@ -13,7 +13,7 @@ from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.broker.kafka.errors import Code
 from corgi.broker.service.host import log_in
-from corgi.core.state.topics import Topic as TopicState
+from corgi.core.state.metadata.topics import Topic as TopicState
 
 PARTITIONS_MAX = 10_000  # if the request lists partitions; a request for all topics has no limit
 _FLEXIBLE = 2

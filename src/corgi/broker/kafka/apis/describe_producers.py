@@ -16,8 +16,8 @@ from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64
 from corgi.broker.kafka.errors import Code, reading_code_of
 from corgi.broker.kafka.transactional import TopicPartitions, known
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.producers import SEQUENCE_MASK
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.producers import SEQUENCE_MASK
 
 CONFIRM_S = 10.0
 PARTITIONS_MAX = 10_000

@@ -17,9 +17,9 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.batch import ATTRIBUTE_CODEC, HEADER_BYTES, parse_header
-from corgi.base.command import Buffer
-from corgi.base.compression import CODECS
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, HEADER_BYTES, parse_header
+from corgi.base.batches.compression import CODECS
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.kafka import fetch_codec
@@ -39,7 +39,7 @@ from corgi.core.delivery.committed import readable_end
 from corgi.core.delivery.limits import POLL_BYTES_MAX
 from corgi.core.delivery.parts import Part, PartAnswer
 from corgi.core.delivery.ports import AppliedLog
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 
 PARTITIONS_MAX = 10_000
 _NOWHERE = GroupId(0)

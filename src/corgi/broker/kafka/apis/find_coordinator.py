@@ -15,7 +15,7 @@ from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int8, Int16, Int32, Since, Until
 from corgi.broker.kafka.context import Address
 from corgi.broker.kafka.errors import Code
-from corgi.core.state.coordinators import kept_in
+from corgi.core.state.consumers.coordinators import kept_in
 
 GROUP, TRANSACTION = 0, 1
 _RESOURCES = {GROUP: Kind.GROUP, TRANSACTION: Kind.TRANSACTIONAL_ID}

@@ -16,7 +16,7 @@ from corgi.broker.kafka.api import Api, Call, bodies, error_of
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.broker.kafka.errors import Code, transaction_code_of
 from corgi.broker.kafka.transactional import PATIENCE_MS, code_in_transaction
-from corgi.core.state.cluster_settings import transaction_timeout_max_ms
+from corgi.core.state.metadata.cluster_settings import transaction_timeout_max_ms
 from corgi.wire.messages import InitProducer, InitProducerReply
 
 NAME_BYTES_MAX = 999

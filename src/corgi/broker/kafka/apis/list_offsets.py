@@ -24,7 +24,7 @@ from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import Found
 from corgi.core.delivery.committed import readable_end
 from corgi.core.paxos.relay_messages import RelayedPartition
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 END, START, NEWEST, LOCAL_START, TIERED = -1, -2, -3, -4, -5
 CONFIRM_S = 10.0

@@ -21,7 +21,7 @@ import msgspec
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import INVALID_TOPIC_NAME, OK, TOPIC_EXISTS, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES, NodeId
-from corgi.base.topic_names import check_topic_name
+from corgi.base.topics.topic_names import check_topic_name
 from corgi.broker.kafka import one_leader
 from corgi.broker.kafka.acls import NOT_ASKED
 from corgi.broker.kafka.api import Api, Call
@@ -31,7 +31,7 @@ from corgi.broker.kafka.errors import Code, code_of
 from corgi.broker.kafka.primitives import Reader, put_count, put_text
 from corgi.broker.kafka.results import confirm_topics, results_of
 from corgi.broker.service.host import awaits_topics
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.messages import CreateTopic, TopicInfo, TopicReply
 
 CONFIRM_S = 5.0

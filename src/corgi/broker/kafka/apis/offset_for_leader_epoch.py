@@ -20,7 +20,7 @@ from corgi.base.ids import GroupId, LeaderEpoch
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.broker.kafka.errors import Code, reading_code_of
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 CONFIRM_S = 10.0
 PARTITIONS_MAX = 10_000

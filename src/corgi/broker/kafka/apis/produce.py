@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
-from corgi.base.batch import (
+from corgi.base.batches.batch import (
     ATTRIBUTE_CODEC,
     ATTRIBUTE_CONTROL,
     ATTRIBUTE_LOG_APPEND_TIME,
@@ -28,15 +28,15 @@ from corgi.base.batch import (
     MAGIC,
     parse_header,
 )
-from corgi.base.command import Buffer
-from corgi.base.compression import CODECS
+from corgi.base.batches.compression import CODECS
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import DISK_FULL, INVALID_RECORD, OUT_OF_ORDER_SEQUENCE, TRANSACTION_FENCED, CorgiError
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.job_headers import are_valid
-from corgi.base.part_names import is_batches_name
+from corgi.base.jobs.job_headers import are_valid
 from corgi.base.ports import Message
 from corgi.base.records import read_batch
-from corgi.base.tuples import new
+from corgi.base.support.tuples import new
+from corgi.base.topics.part_names import is_batches_name
 from corgi.broker.access.appends import admitted
 from corgi.broker.kafka import joins
 from corgi.broker.kafka.api import Api, Call, Renewal, error_of
@@ -54,7 +54,7 @@ from corgi.broker.service.delay_headers import is_sound
 from corgi.broker.service.futures import Future
 from corgi.broker.service.validation import untimely
 from corgi.broker.service.waits import failure_of
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.messages import Produce, ProduceReply
 
 TIMEOUT_MS_MIN = 100  # a shorter timeout would only produce unknown outcomes

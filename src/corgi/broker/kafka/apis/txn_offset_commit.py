@@ -2,9 +2,9 @@
 
 It goes to the group's coordinator, which checks the member and generation as for OffsetCommit (from version 3 on; older
 clients do not send them). The offsets are staged in their own Paxos groups, within the open transaction. Until it ends,
-they are pending (``state.cursors``), and a fetch with require_stable reports them as unstable. Without an open
-transaction the result is INVALID_TXN_STATE, so that a late request does not join the next transaction. Version 5 opens
-the transaction instead, as the epoch identifies it (KIP-890).
+they are pending (``state.consumers.cursors``), and a fetch with require_stable reports them as unstable. Without an
+open transaction the result is INVALID_TXN_STATE, so that a late request does not join the next transaction. Version 5
+opens the transaction instead, as the epoch identifies it (KIP-890).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from corgi.broker.kafka.errors import Code, group_code_of
 from corgi.broker.kafka.transactional import PATIENCE_MS, code_for_producer, renews_after_offsets
 from corgi.broker.service.waits import error_number_of, for_each
 from corgi.broker.transactions.record_checks import OPEN_ONE, OPEN_OR_NEXT
-from corgi.core.state.transaction_rules import CHECKPOINTS_MAX
+from corgi.core.state.atomic.transaction_rules import CHECKPOINTS_MAX
 from corgi.wire.transaction_messages import Checkpoint, OpenTransaction
 
 PATIENCE_S = 5.0  # timeout for transferring the partitions

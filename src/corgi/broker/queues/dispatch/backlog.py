@@ -9,7 +9,7 @@ from corgi.broker.key_index.names import is_keyless, without_priority
 from corgi.broker.queues.dispatch.queue_state import Queue, single_name
 from corgi.broker.queues.dispatch.sources import Source
 from corgi.broker.service.scopes import Scope
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 
 
 class DispatcherHost(Protocol):

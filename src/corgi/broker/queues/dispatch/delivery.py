@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.expired import Expired
 from corgi.broker.queues.dispatch.handover import Handover

@@ -23,7 +23,7 @@ in the partition's scope.
 from __future__ import annotations
 
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.delivery import Delivery
 from corgi.broker.queues.dispatch.expired import Expired
@@ -40,7 +40,7 @@ from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.queues.dispatch.withheld import Withheld
 from corgi.broker.service.scopes import scoped
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 
 RUN_MAX = 64  # messages of one queue that a worker receives at once
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple, cast
 
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import Range
+from corgi.base.support.offset_ranges import Range
 from corgi.broker.key_index.census import unsettled
 from corgi.broker.key_index.index import UNREADABLE
 from corgi.broker.key_index.names import KEYLESS

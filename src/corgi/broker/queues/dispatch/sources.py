@@ -7,7 +7,7 @@ from typing import Protocol
 
 from corgi.base.ids import Offset
 from corgi.broker.key_index.names import KEYLESS
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 
 class Source(Protocol):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import NO_CONTROLS, Controls, interval_ms
+from corgi.base.jobs.queue_controls import NO_CONTROLS, Controls, interval_ms
 from corgi.broker.key_index.names import is_keyless, with_priority
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.leases import Leases

@@ -17,11 +17,11 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from corgi.base.ids import NodeId, Offset
+from corgi.base.jobs.settlements import LEASE_EXPIRED, NEVER_ACKNOWLEDGED
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import LEASE_EXPIRED, NEVER_ACKNOWLEDGED
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Flight, Queue
 from corgi.broker.service.tasks import NoClient
-from corgi.core.state.retry_table import HOLDER_NODE_BITS, LAST_ATTEMPT, RetryTable, is_member
+from corgi.core.state.queues.retry_table import HOLDER_NODE_BITS, LAST_ATTEMPT, RetryTable, is_member
 
 STALE_MAX = 100  # entries of the heap, beyond two for each lease
 

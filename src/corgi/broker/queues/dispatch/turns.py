@@ -22,7 +22,7 @@ from math import inf
 from operator import invert
 
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.key_index.names import KEYLESS, is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.leases import Leases

@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CHECKPOINT_MOVED, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.records import iter_batch
@@ -25,10 +25,16 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.queues.workers import awaits_reports, revoked_messages
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.core.state.index import Entry
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.reclaim import SettledByAll, decided_end
-from corgi.core.state.settlement_records import EXAMINED_MAX, Examination, SettledKey, Settlement, encode_settlement
+from corgi.core.state.partitions.index import Entry
+from corgi.core.state.partitions.reclaim import SettledByAll, decided_end
+from corgi.core.state.queues.settlement_records import (
+    EXAMINED_MAX,
+    Examination,
+    SettledKey,
+    Settlement,
+    encode_settlement,
+)
 
 STEP_RECORDS = 256  # matched in one step
 RECORD_COST = 2_048  # matching a record takes about as long as delivering this many bytes

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from corgi.base.compiled_codec import DecodedRecord
-from corgi.base.filters import Filter, Header
-from corgi.base.job_headers import retried_for
+from corgi.base.batches.compiled_codec import DecodedRecord
+from corgi.base.jobs.job_headers import retried_for
+from corgi.base.topics.filters import Filter, Header
 
 REMEMBERED_BYTES_MAX = 64 * 1024  # of one partition
 _HEADER_BYTES = 128  # what a remembered header costs besides its value

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from corgi.base.filters import filters_in
 from corgi.base.ids import TopicId
+from corgi.base.topics.filters import filters_in
 from corgi.broker.queues.filtering.examiner import Examiner
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corgi.base import flows, levels
+from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind, Parent, SagaState
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry, EntryKind, Parent, SagaState
 from corgi.broker.queues.flows import values
 from corgi.broker.queues.flows.journals import Round
 from corgi.broker.queues.flows.records import Head, Notice

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.dead_letters import encode_letters
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.flows import Entry
 from corgi.base.ids import DELAY, Offset
+from corgi.base.jobs.dead_letters import encode_letters
+from corgi.base.jobs.flows import Entry
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields
 from corgi.broker.key_index.newest import NewestMessages
@@ -37,8 +37,8 @@ from corgi.broker.service.job_reader import JobReader
 from corgi.broker.service.waits import barrier, end_of_iteration, failure_of, submit
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.commands import guard_producer_at
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
 
 T = TypeVar("T")
 ROUND_WEIGHT = 2_000  # records of a round, which a single change may exceed

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_results import token_of
-from corgi.base.settlements import Cause
+from corgi.base.jobs.job_results import token_of
+from corgi.base.jobs.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.endings import BY_EXPIRY, Endings, Hold, Order
 from corgi.broker.queues.flows.edits import BY_PARENT
@@ -31,8 +31,8 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import end_of_iteration, failure_of
-from corgi.core.state.retry_table import Try
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.retry_table import Try
+from corgi.core.state.queues.settled import Settled
 
 RETRY_S = 0.25
 IN_FLIGHT_S = 0.05  # before a job that is to be woken is checked again; its worker may return it without a write

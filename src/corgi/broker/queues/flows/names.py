@@ -22,7 +22,7 @@ from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
-from corgi.base.job_results import TOKEN_CHARACTERS, token_of
+from corgi.base.jobs.job_results import TOKEN_CHARACTERS, token_of
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
 from corgi.broker.access.check import Check
@@ -39,7 +39,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
 from corgi.broker.service.waits import barrier
-from corgi.core.state.timers import encode_timer
+from corgi.core.state.delays.timers import encode_timer
 from corgi.wire.name_messages import ClaimName, ClaimNameReply, FindName, FindNameReply
 
 

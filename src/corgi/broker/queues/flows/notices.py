@@ -12,13 +12,13 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from corgi.base import flows
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.dead_letters import encode_letters
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.flows import Entry, EntryKind
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_results import token_of
+from corgi.base.jobs import flows
+from corgi.base.jobs.dead_letters import encode_letters
+from corgi.base.jobs.flows import Entry, EntryKind
+from corgi.base.jobs.job_results import token_of
 from corgi.broker.queues.flows import edits, records
 from corgi.broker.queues.flows.journals import RECORD_BYTES, ROUND_WEIGHT, Journals, Round
 from corgi.broker.queues.flows.records import NOTICE_PREFIX, Head, Notice, decoded
@@ -30,7 +30,7 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import failure_of, submit
-from corgi.core.state.ending_ranges import Reason
+from corgi.core.state.queues.ending_ranges import Reason
 from corgi.wire.outcome_messages import JOBS_MAX, JobQuery, JobReport
 
 Reports = Callable[[Partition, Sequence[JobQuery]], Awaitable[Sequence[JobReport]]]

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.base.limits import KIB, MIB
 from corgi.broker.queues.flows.journals import READ_BYTES, ROUND_WEIGHT, Journals
 from corgi.broker.queues.flows.records import Head

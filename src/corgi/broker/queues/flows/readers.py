@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from corgi.base.flows import Entry
+from corgi.base.jobs.flows import Entry
 from corgi.broker.service.futures import Future
 
 

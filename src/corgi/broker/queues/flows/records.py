@@ -19,10 +19,10 @@ from typing import TypeVar
 
 import msgspec
 
-from corgi.base.decoding import decode_or_none
-from corgi.base.flows import Entry, Parent, SagaState
-from corgi.base.job_results import SUPPLEMENT, TOKEN_CHARACTERS, supplement_in
+from corgi.base.jobs.flows import Entry, Parent, SagaState
+from corgi.base.jobs.job_results import SUPPLEMENT, TOKEN_CHARACTERS, supplement_in
 from corgi.base.records import Header, RecordFields
+from corgi.base.support.decoding import decode_or_none
 from corgi.wire.outcome_messages import JobQuery
 
 BUCKETS = 1024

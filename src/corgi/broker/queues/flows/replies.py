@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from corgi.base.errors import OK, CorgiError
-from corgi.base.flows import Entry
+from corgi.base.jobs.flows import Entry
 from corgi.broker.queues.flows.journals import READ_BYTES, Journals
 from corgi.broker.queues.flows.outlines import Outlines, is_large
 from corgi.broker.queues.flows.records import Head

@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import EntryKind
 from corgi.base.ids import Offset
+from corgi.base.jobs.flows import EntryKind
 from corgi.broker.queues.flows import edits
 from corgi.broker.queues.flows.journals import Journals, Round
 from corgi.broker.queues.partition import Partition

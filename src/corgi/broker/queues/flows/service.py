@@ -8,15 +8,16 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corgi.base import flows, levels
+from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
-from corgi.base.flows import EntryKind, Parent
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.base.job_results import source_of, token_of
-from corgi.base.part_names import is_steps_name, source_of_steps
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import EntryKind, Parent
+from corgi.base.jobs.job_results import source_of, token_of
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch, read_batch
+from corgi.base.topics.part_names import is_steps_name, source_of_steps
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs, manages
@@ -36,8 +37,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
 from corgi.broker.service.waits import Deadline, failure_of
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire import flow_messages as f
 from corgi.wire.outcome_messages import JobQuery
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
-from corgi.base import flows
-from corgi.base.flows import EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import EntryKind
 from corgi.broker.queues.flows.journals import Journals
 from corgi.broker.queues.flows.records import Head
 

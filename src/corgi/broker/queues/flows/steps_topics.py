@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from corgi.base import end_notices
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId
-from corgi.base.job_results import SOURCE_LABEL, source_of
+from corgi.base.jobs import end_notices
+from corgi.base.jobs.job_results import SOURCE_LABEL, source_of
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.base.part_names import steps_name
+from corgi.base.topics.part_names import steps_name
 from corgi.broker.queues.settlement.dead_letters import TOPIC_CHANGE_MS, TopicAdministration
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import barrier
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.messages import CreateTopic
 
 _CONFIG = {

@@ -14,11 +14,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base import dead_letters, letter_topics, part_names
 from corgi.base.ids import Offset
-from corgi.base.job_results import ending_key, offset_in, token_of
-from corgi.base.offset_ranges import Ranges, contains
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.jobs import dead_letters
+from corgi.base.jobs.job_results import ending_key, offset_in, token_of
+from corgi.base.support.offset_ranges import Ranges, contains
+from corgi.base.topics import letter_topics, part_names
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.flows import records
 from corgi.broker.queues.flows.journals import ROUND_WEIGHT, Journals, Round
@@ -27,9 +28,9 @@ from corgi.broker.queues.flows.notices import Reports
 from corgi.broker.queues.flows.records import Head
 from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.core.state.cursors import CursorKey
-from corgi.core.state.ending_ranges import Reason
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.consumers.cursors import CursorKey
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.ending_ranges import Reason
 from corgi.wire.outcome_messages import JobQuery
 
 AGE_FACTOR = 1.25  # of the results' retention, so that the outcome of a short flow has expired at its first visit

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corgi.base import flows
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.broker.queues.flows.records import Head
 
 DEADLINES_MAX = 1_000  # of one flow; a value for an older wait is accepted, and its status shows that it was not read

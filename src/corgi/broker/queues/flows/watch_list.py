@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from corgi.broker.queues.flows.records import Watched
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 
 BLOCK = 1 << 13  # offsets that are compared with the settled set in one operation
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from corgi.base import job_results
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
-from corgi.base.offset_ranges import contains
+from corgi.base.jobs import job_results
 from corgi.base.ports import ClientSession
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.support.offset_ranges import contains
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import manages
 from corgi.broker.key_index.newest import NewestMessages
@@ -27,8 +27,8 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import ID_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.delays.dedup import ID_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.outcome_messages import ClaimBatchId, ClaimBatchIdReply
 
 _CONTENDED = "another batch with this dedup_id is being submitted"

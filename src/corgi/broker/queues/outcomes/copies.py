@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
-from corgi.base import job_results
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset
+from corgi.base.jobs import job_results
 from corgi.base.records import encode_batch
 from corgi.broker.queues.lookup import Found
 from corgi.broker.queues.outcomes.sources import REPLY_BYTES_MAX, Readers
@@ -20,7 +20,7 @@ from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import submit
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 
 class JobCopies:

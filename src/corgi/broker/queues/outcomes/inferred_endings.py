@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from corgi.base.job_results import Ending
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.jobs.job_results import Ending
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.queues.outcomes.sources import SettledJob, Sources
 
 _STATES_WITHOUT_RECORD = ("filtered", "no_result", "succeeded")  # these leave an earlier ending in the results topic

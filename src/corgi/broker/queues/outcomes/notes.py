@@ -7,17 +7,17 @@ because it could then follow a later record about the job.
 
 from __future__ import annotations
 
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import CHECKPOINTS
-from corgi.base.trace_records import CommitDetail
+from corgi.base.jobs.trace_records import CommitDetail
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.cursors import CursorKey
-from corgi.core.state.settled_sets import Unrecorded
-from corgi.core.state.settlement_records import SettledKey
-from corgi.core.state.trace_notes import DeletionNote, TraceNote, encode_note
+from corgi.core.state.consumers.cursors import CursorKey
+from corgi.core.state.queues.settled_sets import Unrecorded
+from corgi.core.state.queues.settlement_records import SettledKey
+from corgi.core.state.queues.trace_notes import DeletionNote, TraceNote, encode_note
 
 
 class EndingNotes(Service):

@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from functools import partial
 
 from corgi.base.ids import Offset
-from corgi.base.job_results import Ending, ending_key, token_of
-from corgi.base.settlements import EXPLANATIONS, FILTERED, STARTED_LATER, Cause
+from corgi.base.jobs.job_results import Ending, ending_key, token_of
+from corgi.base.jobs.settlements import EXPLANATIONS, FILTERED, STARTED_LATER, Cause
 from corgi.broker.queues.outcomes.sources import SettledJob, Sources
-from corgi.core.state.ending_ranges import EndingRanges, Reason
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.ending_ranges import EndingRanges, Reason
 
 _FORGOTTEN = Ending("result_expired")
 _ENDINGS = {

@@ -20,11 +20,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from corgi.base.cluster.incarnation import history_id
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.incarnation import history_id
-from corgi.base.job_headers import expiry_of
-from corgi.base.job_results import (
+from corgi.base.jobs.job_headers import expiry_of
+from corgi.base.jobs.job_results import (
     KIND,
     NO_VALUE,
     NOT_STARTED,
@@ -35,9 +35,9 @@ from corgi.base.job_results import (
     supplement_in,
     token_of,
 )
+from corgi.base.jobs.origin_headers import is_named
+from corgi.base.jobs.settlements import NOT_STARTED_IN_TIME
 from corgi.base.limits import CLOCK_STEP_MS
-from corgi.base.origin_headers import is_named
-from corgi.base.settlements import NOT_STARTED_IN_TIME
 from corgi.broker.queues.outcomes import recorded_endings
 from corgi.broker.queues.outcomes.holders import Holders
 from corgi.broker.queues.outcomes.inferred_endings import Inference
@@ -46,9 +46,9 @@ from corgi.broker.queues.outcomes.watch import TimerVersion, has_ended
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Settled
-from corgi.core.state.timer_keys import current_key, own_id
+from corgi.core.state.delays.timer_keys import current_key, own_id
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Settled
 from corgi.wire.lookup_messages import KeyRecord
 from corgi.wire.outcome_messages import NO_PROGRESS, AwaitJobs, JobQuery, JobReport, scope_of
 

@@ -13,9 +13,9 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from corgi.base import job_results
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset
+from corgi.base.jobs import job_results
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail
@@ -35,7 +35,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.outcome_messages import (
     AwaitJobs,
     AwaitJobsReply,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
-from corgi.base.awaited_jobs import Awaited, Block
+from corgi.base.jobs.awaited_jobs import Awaited, Block
 
 PROGRESS_S = 1.0  # the shortest sleep of a batch that still has unfinished jobs
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from corgi.base.cluster.incarnation import LOST_EPOCHS_MAX
 from corgi.base.ids import Offset
-from corgi.base.incarnation import LOST_EPOCHS_MAX
-from corgi.base.job_results import ENDING, Ending, State, ending_key
+from corgi.base.jobs.job_results import ENDING, Ending, State, ending_key
 from corgi.base.limits import MIB
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.lookup_messages import KeyRecord
 
 REPLY_BYTES_MAX = 4 * MIB

@@ -1,8 +1,8 @@
 """Waking the batches whose jobs have ended, on the leaders of ``TOPIC.batches``, with or without workers (ADR 66).
 
-A worker records which jobs a batch waits for (``base/awaited_jobs``), and postpones the batch. The leader compares that
-record with the settled sets of the jobs' partitions, and ends the postponement. It also does so once the record has
-lasted for half of the results' retention, which may have been shortened since the worker chose the postponement.
+A worker records which jobs a batch waits for (``base/jobs/awaited_jobs``), and postpones the batch. The leader compares
+that record with the settled sets of the jobs' partitions, and ends the postponement. It also does so once the record
+has lasted for half of the results' retention, which may have been shortened since the worker chose the postponement.
 
 Invariant: everything here is derived from the retry table, those records and the settled sets. So no order of events
 loses a wake-up, and a new leader continues without the workers. A wake-up decides nothing: the worker checks the jobs.
@@ -16,11 +16,11 @@ from math import inf
 
 import msgspec
 
-from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, decode_bits, encode_bits
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.base.part_names import batches_name, is_batches_name, results_name, source_of_batches
-from corgi.base.setting_values import UNLIMITED
-from corgi.base.settlements import Cause
+from corgi.base.jobs.awaited_jobs import BLOCK, awaited_key, decode_awaited, decode_bits, encode_bits
+from corgi.base.jobs.settlements import Cause
+from corgi.base.topics.part_names import batches_name, is_batches_name, results_name, source_of_batches
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.outcomes.sleepers import Sleeper, Sleepers
@@ -36,10 +36,10 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.broker.service.steps import STEP
 from corgi.broker.service.waits import end_of_iteration, failure_of
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.retry_table import NO_RETRIES, RetryTable
-from corgi.core.state.settlement_records import SettledKey
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.retry_table import NO_RETRIES, RetryTable
+from corgi.core.state.queues.settlement_records import SettledKey
 
 ROUND_S = 0.05  # the shortest pause between two rounds
 ITEM_PAUSE_S = 0.000_02  # added for each item that a round has compared, which bounds its share of a core

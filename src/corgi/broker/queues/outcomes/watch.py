@@ -13,7 +13,7 @@ from typing import TypeVar
 from corgi.base.ids import DELAY
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 
 K = TypeVar("K")
 Waiters = dict[K, dict[Future[None], None]]

@@ -20,10 +20,8 @@ from hashlib import blake2b
 from itertools import groupby, takewhile
 from typing import NamedTuple, Protocol
 
-from corgi.base import dead_letters as d
-from corgi.base import job_results, part_names
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import (
     BY_CODE,
     BY_NUMBER,
@@ -36,24 +34,27 @@ from corgi.base.errors import (
     CorgiError,
 )
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
-from corgi.base.letter_topics import route_letter
+from corgi.base.jobs import dead_letters as d
+from corgi.base.jobs import job_results
+from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import RecordFields, encode_batch, iter_batch
-from corgi.base.settlements import Cause
+from corgi.base.topics import part_names
+from corgi.base.topics.letter_topics import route_letter
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
 from corgi.core.delivery.ports import ReadValue
-from corgi.core.state import dedup
 from corgi.core.state.commands import guard_producer_at
 from corgi.core.state.data_records import data_record
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.delays import dedup
+from corgi.core.state.metadata.topics import Topic
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled import NOTHING, Try, ranges_of
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement
-from corgi.core.state.topics import Topic
+from corgi.core.state.partitions.index import Entry, PartitionLog
+from corgi.core.state.queues.settled import NOTHING, Try, ranges_of
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.wire.messages import AlterTopic, CreateTopic, TopicReply
 from corgi.wire.queue_bounds import REASON_MAX
 

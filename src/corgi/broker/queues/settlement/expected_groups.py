@@ -13,16 +13,16 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from functools import partial
 
-from corgi.base.end_notices import SOURCE_LABEL
-from corgi.base.settlements import Cause
-from corgi.base.topic_settings import NO_LIMITS, ParsedSettings
+from corgi.base.jobs.end_notices import SOURCE_LABEL
+from corgi.base.jobs.settlements import Cause
+from corgi.base.topics.topic_settings import NO_LIMITS, ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Machine
-from corgi.core.state.settlement_records import SettledKey, Settlement
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 
 
 class ExpectedGroups:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from corgi.base.ids import Offset
-from corgi.base.settlements import EXPIRED_LETTER, Cause
+from corgi.base.jobs.settlements import EXPIRED_LETTER, Cause
 from corgi.broker.queues.endings import Endings, Order
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, UNSETTLED
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import difference, ranges_of
-from corgi.base.retry_tracebacks import group_tracebacks
-from corgi.base.settlements import LEASE_EXPIRED, Cause, Verdict
+from corgi.base.jobs.retry_tracebacks import group_tracebacks
+from corgi.base.jobs.settlements import LEASE_EXPIRED, Cause, Verdict
+from corgi.base.support.offset_ranges import difference, ranges_of
 from corgi.broker.queues.dispatch.queue_state import Taker
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, consumer_of, holder_number
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
@@ -29,9 +29,9 @@ from corgi.broker.queues.transitions import Fate, State, is_exhausted, transitio
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.retry_table import LAST_ATTEMPT, UNORDERED, is_member
-from corgi.core.state.settled import NOTHING, RANGES_MAX, Try
-from corgi.core.state.settlement_records import NO_WAIT, SUSPECT, Leased, Settlement
+from corgi.core.state.queues.retry_table import LAST_ATTEMPT, UNORDERED, is_member
+from corgi.core.state.queues.settled import NOTHING, RANGES_MAX, Try
+from corgi.core.state.queues.settlement_records import NO_WAIT, SUSPECT, Leased, Settlement
 from corgi.wire.queue_bounds import REASON_MAX
 
 EXPIRIES_AT_ONCE = 500  # for each consumer group and tick

@@ -16,8 +16,8 @@ from itertools import filterfalse, islice
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.base.setting_values import UNLIMITED
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.key_index.census import open_counts, open_offsets
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.endings import Endings, Order
@@ -32,10 +32,10 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.reclaim import decided_end, is_awaited
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.partitions.reclaim import decided_end, is_awaited
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
 
 CHECK_S = 1.0
 READ_AHEAD_MS = 2_500  # a chunk's directory is requested this long before its first message is too old

@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import islice
 
-from corgi.base.offset_ranges import Ranges
+from corgi.base.support.offset_ranges import Ranges
 from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
@@ -22,11 +22,11 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.reclaim import is_awaited
-from corgi.core.state.retry_table import is_member
-from corgi.core.state.settled import RANGES_MAX
-from corgi.core.state.settled_sets import Overtaken
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.partitions.reclaim import is_awaited
+from corgi.core.state.queues.retry_table import is_member
+from corgi.core.state.queues.settled import RANGES_MAX
+from corgi.core.state.queues.settled_sets import Overtaken
+from corgi.core.state.queues.settlement_records import SettledKey
 
 WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
 

@@ -15,12 +15,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from corgi.base.cluster.incarnation import foreign_receipt, history_id
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.incarnation import foreign_receipt, history_id
-from corgi.base.mirrors import primary_topic_id
-from corgi.base.retry_tracebacks import tracebacks_by_offset
-from corgi.base.settlements import Mode, Verdict
+from corgi.base.jobs.retry_tracebacks import tracebacks_by_offset
+from corgi.base.jobs.settlements import Mode, Verdict
+from corgi.base.mirroring.mirrors import primary_topic_id
 from corgi.broker.options import NodeOptions
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import Answer
@@ -30,8 +30,8 @@ from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.doubts import answer_in_doubt
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import Try
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import Try
 from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX
 from corgi.wire.queue_messages import SettleMessages
 

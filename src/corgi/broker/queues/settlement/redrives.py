@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from corgi.base.errors import CorgiError
 from corgi.core.state.machine import Machine
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.wire.queue_messages import SettleMessages
 
 _LETTER_TOKEN_BYTES = 32  # a letter's ``copy_id``; ``mq.queues.reopen`` sends 16, and may precede the first worker

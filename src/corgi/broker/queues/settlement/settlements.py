@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.host import ServiceHost
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settlement_records import SettledKey, Settlement, encode_settlement, stored_form
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement, encode_settlement, stored_form
 
 SUBMIT_S = 5.0
 

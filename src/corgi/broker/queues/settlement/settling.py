@@ -18,10 +18,8 @@ from typing import Protocol, cast
 
 import msgspec
 
-from corgi.base import legacy_settlements
-from corgi.base.batch import check_batch
-from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.dead_letters import COPY_WINDOW_MS
+from corgi.base.batches.batch import check_batch
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import (
     BY_CODE,
     BY_NUMBER,
@@ -32,10 +30,12 @@ from corgi.base.errors import (
     CorgiError,
 )
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.jobs import legacy_settlements
+from corgi.base.jobs.dead_letters import COPY_WINDOW_MS
+from corgi.base.jobs.retry_tracebacks import RetryTracebacks, group_tracebacks, tracebacks_by_offset
+from corgi.base.jobs.settlements import Cause, Mode, Verdict
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
-from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks, tracebacks_by_offset
-from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry
 from corgi.broker.queues import rules
@@ -59,15 +59,15 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_writable
 from corgi.broker.service.waits import error_number_of
-from corgi.core.state import dedup
 from corgi.core.state.commands import guard_producer_at
 from corgi.core.state.data_records import data_record
-from corgi.core.state.dedup import DedupEntry
+from corgi.core.state.delays import dedup
+from corgi.core.state.delays.dedup import DedupEntry
 from corgi.core.state.machine import Machine
 from corgi.core.state.outcomes import Outcome
-from corgi.core.state.settled import Settled, Try, ranges_of, tries_max
-from corgi.core.state.settled_sets import can_reopen
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.queues.settled import Settled, Try, ranges_of, tries_max
+from corgi.core.state.queues.settled_sets import can_reopen
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 

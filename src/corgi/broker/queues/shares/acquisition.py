@@ -6,7 +6,7 @@ from bisect import bisect_left
 
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
-from corgi.base.settlements import NEVER_ACKNOWLEDGED
+from corgi.base.jobs.settlements import NEVER_ACKNOWLEDGED
 from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.shares.sessions import Exchange, Share, SharePart
 from corgi.broker.queues.storage.reading import pick

@@ -20,8 +20,8 @@ from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.queues.shares.sessions import Share, ShareSession
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
-from corgi.core.state.settled import ranges_of
-from corgi.core.state.settlement_records import SettledKey, Settlement
+from corgi.core.state.queues.settled import ranges_of
+from corgi.core.state.queues.settlement_records import SettledKey, Settlement
 
 
 def take_over_locks(host: ServiceHost, share: Share, terms: Terms) -> None:

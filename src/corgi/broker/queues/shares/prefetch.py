@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.shares.sessions import Exchange, SharePart, ShareRequest, ShareSession
 

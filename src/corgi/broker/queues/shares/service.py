@@ -23,8 +23,8 @@ from typing import cast
 
 from corgi.base.errors import BY_NUMBER, INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId, Offset
+from corgi.base.jobs.settlements import Verdict
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import Verdict
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing
@@ -51,10 +51,10 @@ from corgi.broker.queues.transitions import Fate, State, Transition, transition
 from corgi.broker.service.group_settings import LOCKS_MAX, SETTINGS, ShareSettings
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.settled import ranges_of
-from corgi.core.state.settled_sets import sets_max
-from corgi.core.state.settlement_records import NO_WAIT, SettledKey, Settlement
+from corgi.core.state.partitions.index import PartitionLog
+from corgi.core.state.queues.settled import ranges_of
+from corgi.core.state.queues.settled_sets import sets_max
+from corgi.core.state.queues.settlement_records import NO_WAIT, SettledKey, Settlement
 
 SESSIONS_MAX = 2_000
 ACKNOWLEDGEMENTS_MAX = SETTINGS[LOCKS_MAX].maximum  # per partition and request: no member holds more messages

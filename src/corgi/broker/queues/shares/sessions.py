@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
+from corgi.base.jobs.settlements import NEVER_ACKNOWLEDGED
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import NEVER_ACKNOWLEDGED
 from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, member_number
 from corgi.broker.queues.partition import GroupConsumers

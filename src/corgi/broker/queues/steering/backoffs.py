@@ -12,8 +12,8 @@ from typing import Protocol
 
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import Offset
+from corgi.base.jobs.settlements import Cause, Verdict
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import Cause, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
@@ -24,8 +24,8 @@ from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.retry_table import Try
-from corgi.core.state.settlement_records import NO_WAIT, Settlement
+from corgi.core.state.queues.retry_table import Try
+from corgi.core.state.queues.settlement_records import NO_WAIT, Settlement
 from corgi.wire.steering_messages import ExpediteJobs, ExpediteJobsReply
 
 EXPEDITED_MAX = 1_000  # entries of the retry table that one request examines

@@ -15,13 +15,13 @@ from contextlib import ExitStack
 from itertools import chain, islice, starmap
 from typing import TypeVar
 
-from corgi.base import job_results
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import contains
+from corgi.base.jobs import job_results
+from corgi.base.jobs.settlements import Cause
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields
-from corgi.base.settlements import Cause
+from corgi.base.support.offset_ranges import contains
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.access.permissions import manages

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from corgi.base.dead_letters import size_of
-from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK
 from corgi.base.ids import DELAY, Offset
-from corgi.base.job_headers import TASK_NAME
+from corgi.base.jobs.dead_letters import size_of
+from corgi.base.jobs.end_notices import CANCELLED
+from corgi.base.jobs.job_headers import TASK_NAME
+from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields
-from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import handles
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Order

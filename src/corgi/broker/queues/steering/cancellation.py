@@ -18,9 +18,9 @@ from hashlib import blake2b
 
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import contains
+from corgi.base.jobs.settlements import Cause
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import Cause
+from corgi.base.support.offset_ranges import contains
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
@@ -30,9 +30,9 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state import dedup
 from corgi.core.state.data_records import request_entry
-from corgi.core.state.dedup import DedupEntry
+from corgi.core.state.delays import dedup
+from corgi.core.state.delays.dedup import DedupEntry
 from corgi.core.state.machine import Machine
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 

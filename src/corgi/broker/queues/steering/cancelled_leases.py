@@ -15,7 +15,7 @@ from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import Worker, continuing_jobs
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.queues.settlement_records import Settlement
 
 
 def record_leases(consumers: GroupConsumers, offsets: Iterable[Offset], cancellation: Settlement) -> Settlement:

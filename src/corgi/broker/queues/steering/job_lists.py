@@ -25,10 +25,10 @@ from corgi.broker.queues.steering.worker_lists import list_workers
 from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.settled import Settled, Try
-from corgi.core.state.settlement_records import NO_WAIT
-from corgi.core.state.timer_keys import current_key
-from corgi.core.state.timers import Timers
+from corgi.core.state.delays.timer_keys import current_key
+from corgi.core.state.delays.timers import Timers
+from corgi.core.state.queues.settled import Settled, Try
+from corgi.core.state.queues.settlement_records import NO_WAIT
 from corgi.wire.steering_messages import (
     CheckTimers,
     CheckTimersReply,

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 from corgi.broker.queues.endings import Endings, Hold, Order, Record, Stage
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.outcomes.copies import JobCopies

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 
 from corgi.base.auth.access import Operation
-from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
-from corgi.base.part_names import default_ended_topic
+from corgi.base.jobs.end_notices import SOURCE_LABEL
 from corgi.base.ports import ClientSession
+from corgi.base.topics.part_names import default_ended_topic
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.service.end_notices import notice_topic_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.core.state.topics import Topic
+from corgi.core.state.metadata.topics import Topic
 from corgi.wire.steering_messages import CheckNotices, CheckNoticesReply
 
 

@@ -15,9 +15,9 @@ from functools import partial
 from heapq import nsmallest
 from typing import NamedTuple
 
-from corgi.base.batch import MAGIC, parse_header
-from corgi.base.command import Buffer
-from corgi.base.compiled_codec import Encoder, encoder
+from corgi.base.batches.batch import MAGIC, parse_header
+from corgi.base.batches.compiled_codec import Encoder, encoder
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import KIB, MIB
@@ -34,8 +34,8 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.core.delivery.values import Waiter
-from corgi.core.state.index import Entry, PartitionLog
-from corgi.core.state.settled import Settled
+from corgi.core.state.partitions.index import Entry, PartitionLog
+from corgi.core.state.queues.settled import Settled
 
 LONG_MESSAGES = 1_000
 SHORT_MESSAGES = 100

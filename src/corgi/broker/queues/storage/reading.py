@@ -10,17 +10,17 @@ from collections.abc import Container, Iterator, Sequence
 from operator import sub
 from typing import cast
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, RECORD_COUNT, parse_header
-from corgi.base.chunks import Directory
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, RECORD_COUNT, parse_header
+from corgi.base.batches.chunks import Directory
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
-from corgi.base.objects import is_object
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.batch_cache import StoredBatch, for_delivery
 from corgi.core.delivery.values import Waiter
-from corgi.core.state.index import Entry, PartitionLog
+from corgi.core.state.partitions.index import Entry, PartitionLog
 
 AHEAD_MESSAGES = 100  # values are read ahead for this many messages
 SET_ASIDE_MS = 2_000  # after which a message in an unreadable object is tried again

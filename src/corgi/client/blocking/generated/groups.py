@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Iterable
 
-from corgi.base.filters import FilterRules, StoredRules
+from corgi.base.topics.filters import FilterRules, StoredRules
 from corgi.client.admin.groups import OLDEST_MAX, GroupDescription, GroupSummary, OldestMessage, ResetTo
 from corgi.client.admin.groups import Groups as AsyncGroups
 from corgi.client.arguments import Duration

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Unpack
 
-from corgi.base.topic_kinds import TopicKind
+from corgi.base.topics.topic_kinds import TopicKind
 from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.stored_sizes import StoredSize
 from corgi.client.admin.topics import Fetched, _Messages

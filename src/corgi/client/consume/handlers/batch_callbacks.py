@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from corgi.base import job_results
-from corgi.base.awaited_jobs import awaited_key, encode_awaited
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import batches_name
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.jobs import job_results
+from corgi.base.jobs.awaited_jobs import awaited_key, encode_awaited
+from corgi.base.topics.part_names import batches_name
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import Attempt

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
-from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
+from corgi.base.mirroring import handover, mirrors
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import AssignedUnit
 from corgi.client.consume.store import NOT_BEGUN, EarlierOffset, HistoryStore, LocalUnit, Store

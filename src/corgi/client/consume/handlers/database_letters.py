@@ -13,10 +13,10 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any, Protocol, runtime_checkable
 
-from corgi.base.dead_letters import OFFSET, PARTITION
 from corgi.base.errors import CorgiError
-from corgi.base.offset_ranges import contains
-from corgi.base.part_names import dead_topic
+from corgi.base.jobs.dead_letters import OFFSET, PARTITION
+from corgi.base.support.offset_ranges import contains
+from corgi.base.topics.part_names import dead_topic
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.dead_letters import DeadLetterWriter, number_in
 from corgi.client.consume.delivered import AssignedUnit, Delivered, message_fields

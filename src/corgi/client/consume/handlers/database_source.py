@@ -28,8 +28,8 @@ from math import inf
 from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.base.limits import MIB
-from corgi.base.trace_records import FailedAttempt
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration
 from corgi.client.consume.delivered import (

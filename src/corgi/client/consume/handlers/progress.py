@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import PROGRESS_BYTES_MAX
+from corgi.base.jobs import job_results
+from corgi.base.jobs.job_results import PROGRESS_BYTES_MAX
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.queue_workers import Attachment
 from corgi.client.publish.publishing import Publisher

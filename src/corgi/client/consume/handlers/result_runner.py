@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import expiry_of
+from corgi.base.jobs import job_results
+from corgi.base.jobs.job_headers import expiry_of
 from corgi.base.records import Header
 from corgi.client.arguments import as_bytes
 from corgi.client.codecs import Codec

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any
 
-from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC
-from corgi.base.job_headers import check_job_headers
+from corgi.base.jobs.dead_letters import fits
+from corgi.base.jobs.job_headers import check_job_headers
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import Headers, as_bytes, header_list, topic_name

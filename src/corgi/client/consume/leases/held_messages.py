@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_headers import priority_of
+from corgi.base.jobs.job_headers import priority_of
 from corgi.base.records import read_batch
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec

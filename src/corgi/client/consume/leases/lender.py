@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.settlements import LEASE_EXPIRED
+from corgi.base.jobs.settlements import LEASE_EXPIRED
 from corgi.client.consume.delivered import message_fields
 from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, HeldMessages, QueueMessage
 from corgi.client.consume.leases.polls import no_leader

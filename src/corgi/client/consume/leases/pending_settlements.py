@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
 from corgi.base.ids import Offset
+from corgi.base.jobs.retry_tracebacks import RetryTracebacks, group_tracebacks
+from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
-from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks
-from corgi.base.settlements import Cause
 from corgi.client.consume.delivered import Result
 from corgi.client.consume.result_batches import ResultBatches
 from corgi.client.core.queue_workers import WorkerSpec

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_results import token_of
+from corgi.base.jobs.job_results import token_of
 from corgi.base.records import read_batch
 from corgi.client.consume.leases.queue_partition import is_passing
 from corgi.client.consume.leases.receipts import RECEIVE_BYTES, Leased, Receipt

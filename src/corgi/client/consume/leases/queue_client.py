@@ -17,9 +17,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, NodeId
+from corgi.base.support.backoff import Backoff
 from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
 from corgi.client.core.links import Address, Answer, Link
 from corgi.client.core.login import Credentials

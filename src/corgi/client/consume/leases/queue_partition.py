@@ -17,7 +17,7 @@ from typing import Any, Protocol, cast
 
 from corgi.base.errors import CorgiError, error_from_number, write_error
 from corgi.base.ids import Offset
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
 from corgi.client.consume.leases.pending_settlements import PendingRetry, PendingSettlements, SettlementBatch

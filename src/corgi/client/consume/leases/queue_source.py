@@ -16,11 +16,11 @@ from itertools import groupby, repeat
 from operator import attrgetter
 from typing import Any, Literal, TypeVar, cast
 
-from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.settlements import NO_ATTEMPTS_LEFT
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.declarations import Declaration
+from corgi.base.jobs.settlements import NO_ATTEMPTS_LEFT
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.leases.held_messages import MANY, REPORTED, RESERVED, STARTED, QueueMessage

@@ -14,14 +14,14 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX
+from corgi.base.cluster.incarnation import HISTORY_BYTES, foreign_receipt
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
-from corgi.base.job_results import TOKEN_CHARACTERS, token_of
+from corgi.base.jobs.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX
+from corgi.base.jobs.job_results import TOKEN_CHARACTERS, token_of
+from corgi.base.jobs.retry_tracebacks import group_tracebacks
+from corgi.base.jobs.settlements import Cause, Mode
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
-from corgi.base.retry_tracebacks import group_tracebacks
-from corgi.base.settlements import Cause, Mode
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.result_batches import pack

@@ -25,7 +25,7 @@ from functools import partial
 from typing import cast
 
 from corgi.base.ids import Offset
-from corgi.base.job_results import token_of
+from corgi.base.jobs.job_results import token_of
 from corgi.client.consume.delivered import location
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.leases.queue_partition import QueuePartition

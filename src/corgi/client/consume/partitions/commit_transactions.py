@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
+from corgi.base.support.backoff import Backoff
 from corgi.client.consume.delivered import InFlightCommit
 from corgi.client.publish.transactions import Identity, OwnProducers, TwoPhases
 from corgi.client.transport.requests import ask_for

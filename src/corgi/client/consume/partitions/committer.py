@@ -16,8 +16,8 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.support.backoff import Backoff
 from corgi.client.consume.delivered import AssignedUnit, InFlightCommit, UnitState
 from corgi.client.consume.failure_reports import report_commit
 from corgi.client.consume.partitions.commit_transactions import CommitTransactions

@@ -14,10 +14,10 @@ from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from math import ceil
 from typing import Any, Protocol
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.trace_records import FailedAttempt
+from corgi.base.support.backoff import Backoff
 from corgi.client.consume.delivered import (
     AssignedUnit,
     Delivered,

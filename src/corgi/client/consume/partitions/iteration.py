@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.client.arguments import Duration
 from corgi.client.consume.delivered import (
     AssignedUnit,

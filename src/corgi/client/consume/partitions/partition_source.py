@@ -16,7 +16,7 @@ from math import inf
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.trace_records import FailedAttempt
+from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.client.consume.dead_letters import restore_retry
 from corgi.client.consume.delivered import AssignedUnit, Delivered, InFlightCommit, Result, UnitState, is_held
 from corgi.client.consume.failures import FailureHandler

@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
-from corgi.base.filters import stored_filter
-from corgi.base.job_headers import retried_for
+from corgi.base.jobs.job_headers import retried_for
 from corgi.base.records import read_batch
+from corgi.base.topics.filters import stored_filter
 from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
 from corgi.client.core.progress import Progress
 from corgi.client.core.slices import KeyedSlices

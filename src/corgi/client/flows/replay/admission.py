@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import cast
 
-from corgi.base.flows import EntryKind, SagaState, saga_entry
-from corgi.base.job_results import FIRST_OFFSET
-from corgi.base.settlements import NO_ATTEMPTS_LEFT
+from corgi.base.jobs.flows import EntryKind, SagaState, saga_entry
+from corgi.base.jobs.job_results import FIRST_OFFSET
+from corgi.base.jobs.settlements import NO_ATTEMPTS_LEFT
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.leases.held_messages import QueueMessage

@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 
-from corgi.base import flows
-from corgi.base.decoding import decode_or_none
-from corgi.base.flows import Entry
-from corgi.base.job_results import supplement_in
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry
+from corgi.base.jobs.job_results import supplement_in
+from corgi.base.support.decoding import decode_or_none
 from corgi.client.messages import Message
 
 FIELD_BYTES_MAX = 8192  # more are the keys of dictionaries

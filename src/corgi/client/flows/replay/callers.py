@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base.decoding import decode_or_none
-from corgi.base.flows import Parent, derived_token, masked
+from corgi.base.jobs.flows import Parent, derived_token, masked
 from corgi.base.records import Header
+from corgi.base.support.decoding import decode_or_none
 from corgi.client.consume.delivered import Delivered
 
 CALLERS = "corgi-callers"

@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import msgspec
 
-from corgi.base import flows
-from corgi.base.flows import Entry, EntryKind
-from corgi.base.job_results import State
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry, EntryKind
+from corgi.base.jobs.job_results import State
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.children import Call, Child, Children, report_of
 from corgi.client.flows.replay.errors import StepError

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from corgi.base.flows import Entry, Parent
+from corgi.base.jobs.flows import Entry, Parent
 from corgi.client.flows.replay.errors import StepError
 
 FIRST_ID, LAST_ID = -(2**63) + 1, -(2**62)

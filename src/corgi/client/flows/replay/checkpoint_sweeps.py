@@ -12,7 +12,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import ENTRIES_MAX, Parent
+from corgi.base.jobs.flows import ENTRIES_MAX, Parent
 from corgi.client.flows.replay.checkpoint_rows import FIRST_ID, SWEPT_ROWS_MAX, Checkpoint, CheckpointTable
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.transport.requests import ask_for, route_of

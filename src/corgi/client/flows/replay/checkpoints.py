@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet
 
-from corgi.base.flows import Entry, EntryKind, Parent
+from corgi.base.jobs.flows import Entry, EntryKind, Parent
 from corgi.client.consume.handlers.threads import future_safe
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.flows.replay.callers import callers_of

@@ -7,12 +7,12 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from corgi.base import flows, job_results
-from corgi.base.batch import HEADER_BYTES
-from corgi.base.dead_letters import size_of
+from corgi.base.batches.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind, Parent
-from corgi.base.job_headers import check_job_options
+from corgi.base.jobs import flows, job_results
+from corgi.base.jobs.dead_letters import size_of
+from corgi.base.jobs.flows import Entry, EntryKind, Parent
+from corgi.base.jobs.job_headers import check_job_options
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields
 from corgi.client.consume.delivered import Delivered

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import ceil
 
-from corgi.base.flows import WAIT_MS_MAX
+from corgi.base.jobs.flows import WAIT_MS_MAX
 from corgi.client.arguments import Duration, Time, milliseconds, seconds
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow

@@ -17,9 +17,10 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
-from corgi.base import flows, levels
+from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Cancellation, Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
-from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
+from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 from corgi.client.arguments import Headers, header_list
 from corgi.client.consume.delivered import Delivered
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.codecs import Codec, codec_for
 from corgi.client.flows.replay.flow import Flow, decoded, stored_value
 from corgi.client.value_types import ValueType

@@ -14,11 +14,11 @@ from typing import cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corgi.base.backoff import Backoff
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.flows import ENTRIES_MAX, FORMAT, Entry, token_of_published
 from corgi.base.ids import Offset
+from corgi.base.jobs.flows import ENTRIES_MAX, FORMAT, Entry, token_of_published
 from corgi.base.limits import KIB, MIB
+from corgi.base.support.backoff import Backoff
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.flows.journal import Journal

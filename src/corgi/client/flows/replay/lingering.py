@@ -12,8 +12,8 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import ARRIVALS, FORMAT, Entry
 from corgi.base.ids import Offset
+from corgi.base.jobs.flows import ARRIVALS, FORMAT, Entry
 from corgi.client.consume.delivered import Delivered
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.gathering import Gathering

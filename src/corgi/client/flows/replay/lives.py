@@ -7,11 +7,11 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
-from corgi.base import flows
-from corgi.base.declarations import ARGUMENT_TYPE
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry, EntryKind
-from corgi.base.job_results import SUPPLEMENT, supplement_in
+from corgi.base.jobs import flows
+from corgi.base.jobs.declarations import ARGUMENT_TYPE
+from corgi.base.jobs.flows import Entry, EntryKind
+from corgi.base.jobs.job_results import SUPPLEMENT, supplement_in
 from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.errors import StepError

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Container
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Entry
+from corgi.base.jobs.flows import Entry
 from corgi.client.consume.delivered import Delivered, location
 from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.journal import Journal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.flows.replay.flow import Flow
 
 

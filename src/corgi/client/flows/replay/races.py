@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Mapping
 from functools import cache
 from typing import TypeVar
 
-from corgi.base.flows import EntryKind
+from corgi.base.jobs.flows import EntryKind
 from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.flow import Flow, stored_value

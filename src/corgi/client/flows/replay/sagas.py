@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from corgi.base import flows
-from corgi.base.flows import EntryKind, saga_entry
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import EntryKind, saga_entry
 from corgi.client.consume.retry_policy import Postponed, Waiting, error_text
 from corgi.client.flows.replay.branches import Branch
 from corgi.client.flows.replay.errors import FinalError, StepError, leaves

@@ -14,8 +14,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corgi.base import flows
-from corgi.base.flows import Cancellation, Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.flows.replay.branches import Branch
 from corgi.client.flows.replay.errors import FinalError, leaves

@@ -8,7 +8,7 @@ from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, TypeVar, cast
 
-from corgi.base.flows import EntryKind
+from corgi.base.jobs.flows import EntryKind
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.consume.leases.held_messages import QueueMessage

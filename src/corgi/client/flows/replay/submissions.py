@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.flows import Parent
+from corgi.base.jobs.flows import Parent
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.flows.replay.gathering import Gathering
 from corgi.client.results.watch import is_outage

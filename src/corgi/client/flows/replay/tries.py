@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from msgspec.structs import replace
 
-from corgi.base import flows
-from corgi.base.flows import Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.retry_policy import BACKOFF, BACKOFF_MAX, RetryPolicy, error_text
 from corgi.client.flows.replay.errors import StepError, as_final

@@ -22,7 +22,7 @@ from itertools import count
 from math import inf
 from typing import NamedTuple, Protocol
 
-from corgi.base.flows import Entry
+from corgi.base.jobs.flows import Entry
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.branches import Branch, Branches
 from corgi.client.flows.replay.shapes import Shape, shape_of, timeouts_of

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from math import ceil, inf
 from typing import Any, cast
 
-from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.base.flows import BY_TIME, Entry, EntryKind
+from corgi.base.jobs import flows
+from corgi.base.jobs.flows import BY_TIME, Entry, EntryKind
 from corgi.client.flows.replay import generated
 from corgi.client.flows.replay.errors import StepError, WaitTimeoutError
 from corgi.client.flows.replay.flow import Flow, Operation, decoded, unfit

@@ -18,7 +18,7 @@ from django.db import Error, connections, transaction
 
 from corgi import Corgi, CorgiError
 from corgi._internal import Draft, limits
-from corgi.base.backoff import Backoff
+from corgi.base.support.backoff import Backoff
 from corgi.contrib.django.outbox.statements import Statements
 from corgi.contrib.jobs import ProcessClient, is_transient
 from corgi.contrib.jobs.connection import RETRY_S

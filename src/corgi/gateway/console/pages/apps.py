@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from corgi import Corgi, Page, QueueControls, Schedule, WorkerDescription
 from corgi._internal import count_succeeded, error_pattern
-from corgi.base.job_results import GROUP_DEFAULT
+from corgi.base.jobs.job_results import GROUP_DEFAULT
 from corgi.gateway.console.formats import url
 from corgi.gateway.console.functions import app_of
 from corgi.gateway.console.letter_index import Source

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from corgi import StopCheck
+from corgi.base.cluster.memory import USES
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import GROUP_DEFAULT
-from corgi.base.memory import USES
+from corgi.base.jobs.job_results import GROUP_DEFAULT
 from corgi.gateway.console import findings
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.functions import app_of

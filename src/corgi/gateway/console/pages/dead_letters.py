@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from corgi import DeadLetter, Resolution
 from corgi._internal import NamedSelection, read_previews
 from corgi.base.errors import CorgiError
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway import problems
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, message_url

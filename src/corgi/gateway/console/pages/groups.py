@@ -7,7 +7,7 @@ from functools import partial
 
 from corgi import TraceEvent
 from corgi.base.errors import CorgiError
-from corgi.base.filters import FILTER_LABEL, filters_in, parse_filter
+from corgi.base.topics.filters import FILTER_LABEL, filters_in, parse_filter
 from corgi.gateway.console.formats import count, iso, url
 from corgi.gateway.console.lag import CURRENT_S, GroupLag
 from corgi.gateway.console.letter_index import NOT_COUNTED

@@ -9,7 +9,7 @@ import msgspec
 
 from corgi import CorgiError, TracePlace
 from corgi._internal import NamedSelection, is_job_id, send_or_refuse
-from corgi.base.job_results import token_of
+from corgi.base.jobs.job_results import token_of
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.letter_index import Source
 from corgi.gateway.console.pages.job_view import name_children, view_of

@@ -8,8 +8,8 @@ from typing import NamedTuple, cast
 
 from corgi import CorgiError, Job, JobChild, JobStatus, JobStep
 from corgi._internal import JobSnapshot, await_snapshot, is_job_id, is_stored_id, job_in_any_state, located_id
-from corgi.base.job_results import State
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.jobs.job_results import State
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.console.formats import count
 from corgi.gateway.console.pages.search import groups_of
 from corgi.gateway.console.visit import ROWS, Visit

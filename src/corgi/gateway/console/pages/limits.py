@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from corgi import CorgiError
-from corgi.base.queue_controls import KEY_LIMITS, ControlChange, check_change
+from corgi.base.jobs.queue_controls import KEY_LIMITS, ControlChange, check_change
 from corgi.gateway.console.formats import text_of, url
 from corgi.gateway.console.pages.apps import deploy_effects
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page

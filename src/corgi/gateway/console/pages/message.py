@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from corgi import DeadLetter, Message, MessageTrace, TraceEvent
-from corgi.base import part_names
 from corgi.base.errors import CorgiError
-from corgi.base.offset_ranges import contains
+from corgi.base.support.offset_ranges import contains
+from corgi.base.topics import part_names
 from corgi.gateway.console.formats import text_of, url
 from corgi.gateway.console.history import history
 from corgi.gateway.console.letter_index import Source

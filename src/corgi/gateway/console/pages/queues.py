@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corgi import Corgi, CorgiError, GroupUnit, Job, QueueDescription
 from corgi._internal import pause_check
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.formats import count, text_of, url
 from corgi.gateway.console.functions import app_of

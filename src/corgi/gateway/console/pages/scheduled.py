@@ -6,7 +6,7 @@ import time
 from typing import cast
 
 from corgi import Missed
-from corgi.base.cron import first_time_ms
+from corgi.base.jobs.cron import first_time_ms
 from corgi.gateway.console.formats import ago, url
 from corgi.gateway.console.pages.apps import deploy_effects
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page

@@ -6,8 +6,8 @@ from typing import Any
 
 from corgi import CorgiError, TopicDescription
 from corgi._internal import JobQueue, Matches, is_job_id, is_stored_id, matches_in, search_jobs
-from corgi.base.job_results import GROUP_DEFAULT, source_of
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.jobs.job_results import GROUP_DEFAULT, source_of
+from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway.console.formats import url
 from corgi.gateway.console.functions import app_of
 from corgi.gateway.console.pages.topics import consumers_of

@@ -11,12 +11,12 @@ from typing import Any, cast
 
 from corgi import Message, TopicDescription, TopicSettings
 from corgi._internal import as_datetime, seconds_in
-from corgi.base import part_names
 from corgi.base.errors import CorgiError, reworded
-from corgi.base.filters import filters_in
-from corgi.base.job_results import source_of
-from corgi.base.topic_kinds import KINDS, TopicKind
-from corgi.base.topic_settings import PUBLIC, ParsedSettings
+from corgi.base.jobs.job_results import source_of
+from corgi.base.topics import part_names
+from corgi.base.topics.filters import filters_in
+from corgi.base.topics.topic_kinds import KINDS, TopicKind
+from corgi.base.topics.topic_settings import PUBLIC, ParsedSettings
 from corgi.gateway.console.decoding import Search
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
+from corgi.base.cluster.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Slot
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.client.consume.received import Received
 from corgi.client.core.links import Answer
-from corgi.core.state.cursors import read_checkpoint
+from corgi.core.state.consumers.cursors import read_checkpoint
 from corgi.core.state.machine import Machine
-from corgi.core.state.settlement_records import Settlement, lease_runs, read_settlement
+from corgi.core.state.queues.settlement_records import Settlement, lease_runs, read_settlement
 from corgi.wire.messages import WireMessage
 from corgi.wire.poll_messages import Poll, PollReply
 from corgi.wire.queue_messages import SettleMessages

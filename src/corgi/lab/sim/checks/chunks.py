@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, TypeAlias
 
-from corgi.base.batch import PREFIX_BYTES
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.batches.batch import PREFIX_BYTES
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Slot
-from corgi.base.objects import is_object
 from corgi.lab.sim.checks.findings import Findings
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from corgi.core.state.index import Entry, PartitionLog
     from corgi.core.state.machine import Machine, Outcome
+    from corgi.core.state.partitions.index import Entry, PartitionLog
 
 NAME = "chunk-changed"
 MERGING = frozenset({CommandKind.CHUNKED, CommandKind.OFFLOADED})

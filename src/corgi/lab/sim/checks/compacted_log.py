@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_header
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import FIRST_USER_TOPIC, Offset, Slot
 from corgi.base.records import read_batch
-from corgi.core.state.index import PartitionLog
 from corgi.core.state.machine import Machine
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.world import World
 

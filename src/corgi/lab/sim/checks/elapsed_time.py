@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING
 
-from corgi.base.command import VALUE_HEADER_BYTES, Buffer
+from corgi.base.cluster.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.levels import ELAPSED_TIME
 from corgi.lab.sim.checks.findings import Findings, Focus

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from corgi.base import levels
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import GroupId, Slot
 from corgi.lab.sim.checks.findings import Findings, Focus
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from corgi.base.ids import TopicId
-from corgi.base.queue_controls import NO_CONTROLS, Controls
+from corgi.base.jobs.queue_controls import NO_CONTROLS, Controls
 from corgi.core.state.machine import Machine
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 
 WAIT_UNIT_MS = 600_000  # each Paxos group has its own elapsed time, so only waits far beyond a run can be compared
 

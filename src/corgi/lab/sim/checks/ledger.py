@@ -10,9 +10,9 @@ from typing import TypeVar
 
 import msgspec
 
+from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.recovery.node_records import NO_GROUP, NodeRecord
 from corgi.core.paxos.messages import Rejoined
 from corgi.lab.sim.checks.disk_memory import DiskMemory

@@ -8,7 +8,7 @@ from __future__ import annotations
 from itertools import combinations, permutations
 from typing import NamedTuple
 
-from corgi.base.command import iter_commands
+from corgi.base.cluster.command import iter_commands
 from corgi.base.ids import GroupId, NodeId, Origin, Slot
 from corgi.lab.sim.checks.findings import Focus
 from corgi.lab.sim.cluster import Cluster

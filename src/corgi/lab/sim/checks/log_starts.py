@@ -13,10 +13,10 @@ from collections.abc import Callable
 from struct import Struct
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.topics.retention import HISTORIES, system_bytes
 from corgi.core.state.commands import decode_log_start
 from corgi.core.state.rules import starts_in_gaps
@@ -26,8 +26,8 @@ from corgi.lab.sim.checks.true_time import Deadline, Kind, Periods
 from corgi.lab.sim.world import true_s
 
 if TYPE_CHECKING:
-    from corgi.core.state.index import Entry, PartitionLog
     from corgi.core.state.machine import Machine, Outcome
+    from corgi.core.state.partitions.index import Entry, PartitionLog
     from corgi.wire.messages import DeleteRecords
 
 NAME = "log-start"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from corgi.base.command import Buffer, iter_commands, peek_command, split_commands
+from corgi.base.cluster.command import Buffer, iter_commands, peek_command, split_commands
+from corgi.base.cluster.replica_sets import may_change_set
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, ballot_node, origin_node
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.base.replica_sets import may_change_set
 from corgi.core.paxos.messages import Accept, Accepted, Commit, Forward, PeerMessage, Prepare, Promise, Rejoined
 from corgi.core.paxos.node_messages import Lead, SlotRead
 from corgi.lab.sim.checks.findings import Findings, Focus, show

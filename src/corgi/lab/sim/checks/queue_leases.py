@@ -17,7 +17,7 @@ from corgi.base.ids import Offset
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 from corgi.lab.history.model import NEVER
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.checks.queue_retries import Delivery, RetryCheck

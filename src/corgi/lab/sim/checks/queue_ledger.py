@@ -10,20 +10,20 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
+from corgi.base.batches.batch import parse_header
+from corgi.base.cluster.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
 from corgi.base.records import read_batch
-from corgi.base.setting_values import UNLIMITED
-from corgi.core.state import settled
-from corgi.core.state.settled import Settled
+from corgi.base.topics.setting_values import UNLIMITED
+from corgi.core.state.queues import settled
+from corgi.core.state.queues.settled import Settled
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.checks.log_starts import expiry
 from corgi.lab.sim.checks.true_time import Periods, TrueTime
 
 if TYPE_CHECKING:
-    from corgi.core.state.index import Entry, PartitionLog
     from corgi.core.state.machine import Machine
+    from corgi.core.state.partitions.index import Entry, PartitionLog
 
 
 class Stored(NamedTuple):

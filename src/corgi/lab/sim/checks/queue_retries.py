@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from corgi.base.ids import TopicId
-from corgi.core.state.settled import Settled, Try
+from corgi.core.state.queues.settled import Settled, Try
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.checks.true_time import Deadline, Kind
 

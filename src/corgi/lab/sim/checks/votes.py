@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
+from corgi.base.cluster.replica_sets import ReplicaSet, changed, may_change_set
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord
-from corgi.base.replica_sets import ReplicaSet, changed, may_change_set
 from corgi.core.paxos.messages import Accepted
 from corgi.lab.sim.checks.disk_memory import DiskMemory
 from corgi.lab.sim.checks.findings import Findings, Focus, focus_of, show

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 
 from corgi.base import errors
-from corgi.base.command import Buffer
+from corgi.base.batches.objects import is_object
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Slot
-from corgi.base.objects import is_object
 from corgi.lab.sim.clients.client import Client
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.sessions import SimSession

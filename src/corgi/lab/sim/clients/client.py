@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from corgi.base import errors
-from corgi.base.batch import parse_header
-from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.batches.batch import parse_header
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import iter_batch

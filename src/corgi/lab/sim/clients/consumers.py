@@ -17,7 +17,7 @@ from typing import Any, Literal
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.murmur2 import slice_of
+from corgi.base.topics.murmur2 import slice_of
 from corgi.client.consume.options import Semantics
 from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer

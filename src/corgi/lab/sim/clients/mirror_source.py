@@ -6,9 +6,15 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from random import Random
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, ATTRIBUTES_AT, PREFIX_BYTES, patched_prefix
+from corgi.base.batches.batch import (
+    ATTRIBUTE_CONTROL,
+    ATTRIBUTE_TRANSACTIONAL,
+    ATTRIBUTES_AT,
+    PREFIX_BYTES,
+    patched_prefix,
+)
 from corgi.base.errors import CorgiError
-from corgi.base.mirrors import CopiedCursor
+from corgi.base.mirroring.mirrors import CopiedCursor
 from corgi.base.records import encode_batch, restamped, sign
 from corgi.mirror.pace import monotonic
 from corgi.mirror.source import Acl, Bounds, Fetched, Groups, Leader, Place, Position, Settings, SourceTopic

@@ -11,8 +11,8 @@ from contextlib import suppress
 from itertools import cycle
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
-from corgi.base.command import Buffer
+from corgi.base.batches.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.records import iter_batch

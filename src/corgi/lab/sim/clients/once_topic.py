@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.base.origin_headers import SCHEDULED_AT
+from corgi.base.jobs.origin_headers import SCHEDULED_AT
 from corgi.client.admin.schedules import Schedules
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.received import Received

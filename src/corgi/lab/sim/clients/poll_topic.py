@@ -18,7 +18,7 @@ from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.leases.polls import PollTerms
 from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.timed import Leases, poll_leases
-from corgi.core.state import settled
+from corgi.core.state.queues import settled
 from corgi.lab.sim.checks.true_time import Deadline, Kind
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine, Program

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import dead_topic
+from corgi.base.topics.part_names import dead_topic
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.trace.traces import Traces

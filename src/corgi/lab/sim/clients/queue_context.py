@@ -13,7 +13,7 @@ from corgi.base.ids import TopicId
 from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.topics import Topics
 from corgi.client.core.queue_workers import WorkerSpec
-from corgi.core.state.settled import Settled
+from corgi.core.state.queues.settled import Settled
 from corgi.lab.history.model import EXACTLY_ONCE
 from corgi.lab.sim.checks.queue_leases import LeaseCheck
 from corgi.lab.sim.checks.queue_ledger import PartitionRecord, QueueLedger

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
-from corgi.base import partitioners
 from corgi.base.errors import NOT_LEADER, PARTITION_NOT_OPEN, CorgiError
-from corgi.base.partitioners import partition_of
+from corgi.base.topics import partitioners
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.topics import Topics

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from corgi.base import partitioners
 from corgi.base.errors import CorgiError
-from corgi.base.partitioners import partition_of
+from corgi.base.topics import partitioners
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.core.state import settled
+from corgi.core.state.queues import settled
 from corgi.lab.history.model import OK, UNKNOWN, Send
 from corgi.lab.sim.checks.queues import stored_in
 from corgi.lab.sim.clients import queue_features as features

@@ -10,8 +10,8 @@ from collections.abc import Collection
 from functools import partial
 
 from corgi.core.state.machine import Machine as StateMachine
-from corgi.core.state.settled import Settled
-from corgi.core.state.settlement_records import SettledKey
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.lab.history.model import OK, UNKNOWN, Violation
 from corgi.lab.sim.checks.queue_traces import check_traces
 from corgi.lab.sim.checks.queues import MessageId, check_queues

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.records import iter_batch

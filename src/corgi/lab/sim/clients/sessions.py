@@ -7,7 +7,7 @@ from math import log
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import Message

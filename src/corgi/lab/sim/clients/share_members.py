@@ -25,7 +25,7 @@ from corgi.broker.queues.shares.sessions import (
     ShareRequest,
 )
 from corgi.broker.service.group_settings import ATTEMPTS, LOCK, START
-from corgi.core.state.settled import Settled, Try
+from corgi.core.state.queues.settled import Settled, Try
 from corgi.lab.history.model import Violation
 from corgi.lab.sim.checks.queues import FULL_TABLE, MessageId, QueueHistory
 from corgi.lab.sim.checks.true_time import Deadline, Kind

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import ceil, inf
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot, TopicId
-from corgi.base.origin_headers import SCHEDULED_AT
+from corgi.base.jobs.origin_headers import SCHEDULED_AT
 from corgi.base.records import read_batch
 from corgi.client.admin.schedules import Missed, Schedules
 from corgi.client.consume.api import ConsumerApi

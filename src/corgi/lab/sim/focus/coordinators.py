@@ -11,15 +11,15 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from corgi.base.command import Buffer, Command, CommandKind, iter_commands
+from corgi.base.cluster.command import Buffer, Command, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot, TopicId, origin_node
 from corgi.broker.consumers.terms import Term
 from corgi.client.admin.topics import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.core.state.commands import Owner, decode_owner
-from corgi.core.state.coordinators import kept_in
-from corgi.core.state.cursors import CursorKey
+from corgi.core.state.consumers.coordinators import kept_in
+from corgi.core.state.consumers.cursors import CursorKey
 from corgi.core.state.machine import Machine as State
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import Ballot, GroupId, Slot, ballot_node
 from corgi.broker.node.node import Node
 from corgi.client.consume.api import ConsumerApi

@@ -27,7 +27,7 @@ from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.schedules import Schedules
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.transport.requests import ask_for
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.checks.true_time import AGREE_S, Deadline, Kind
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine

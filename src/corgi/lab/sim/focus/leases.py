@@ -17,7 +17,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.client.admin.topics import Topics

@@ -16,8 +16,8 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from corgi.base.cluster.impairments import Impairment
 from corgi.base.ids import NodeId, ballot_node
-from corgi.base.impairments import Impairment
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.publish.transaction_api import TransactionApi
 from corgi.lab.sim.clients.machines import Machine

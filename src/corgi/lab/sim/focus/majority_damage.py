@@ -15,7 +15,7 @@ from functools import partial
 from itertools import count
 from random import Random
 
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB

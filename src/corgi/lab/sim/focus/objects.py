@@ -15,12 +15,12 @@ from functools import partial
 from random import Random
 from typing import ClassVar
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.client.consume.api import ConsumerApi
-from corgi.core.state.blocks import objects_in
 from corgi.core.state.machine import Machine
+from corgi.core.state.partitions.blocks import objects_in
 from corgi.lab.sim.clients.machines import Machine as Client
 from corgi.lab.sim.clients.retrying import until_done
 from corgi.lab.sim.cluster import ClusterOptions

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from random import Random
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.base.limits import KIB

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.core.state.machine import Machine
 from corgi.lab.sim.focus.scenario import Scenario

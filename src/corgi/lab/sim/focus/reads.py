@@ -16,7 +16,7 @@ from functools import partial
 from random import Random
 from typing import ClassVar
 
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.broker.service.fence import Unfenced
 from corgi.core.paxos.messages import BallotConfirmed, Handover, PeerMessage, Refuse

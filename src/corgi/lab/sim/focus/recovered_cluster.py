@@ -12,10 +12,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from corgi.base import levels
+from corgi.base.cluster.incarnation import FoundingState, Incarnation
 from corgi.base.ids import Ballot, NodeId, Slot
-from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.core.log.snapshot import name_of, stem
-from corgi.core.state.nodes import NodeRecord
+from corgi.core.state.metadata.nodes import NodeRecord
 from corgi.lab.sim.checks.votes import Ballots, Votes
 from corgi.lab.sim.cluster import CLUSTER, Cluster, address_of
 from corgi.lab.sim.disk import SimDisk

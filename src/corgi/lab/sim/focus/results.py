@@ -18,9 +18,9 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
-from corgi.base.part_names import batches_name, results_name
+from corgi.base.jobs import job_results
+from corgi.base.topics.part_names import batches_name, results_name
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message

@@ -29,7 +29,7 @@ from corgi.client.consume.receiver import Receiver, start_pump
 from corgi.client.consume.timed import Leases
 from corgi.client.messages import Receipt
 from corgi.client.publish.timers import Timer
-from corgi.core.state import settled
+from corgi.core.state.queues import settled
 from corgi.lab.sim.checks.attempts import Attempts
 from corgi.lab.sim.checks.true_time import LATE_S, Deadline, Kind
 from corgi.lab.sim.clients.machines import Machine

@@ -19,9 +19,9 @@ from functools import partial
 from random import Random
 from typing import ClassVar
 
+from corgi.base.batches.objects import FIRST_OWNED_SERIAL, name_of, object_slot, slot_in
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Slot
-from corgi.base.objects import FIRST_OWNED_SERIAL, name_of, object_slot, slot_in
 from corgi.broker.objects.evidence import Record
 from corgi.client.admin.nodes import Nodes
 from corgi.client.admin.object_store import change_store, describe_store

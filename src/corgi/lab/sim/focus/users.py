@@ -19,12 +19,12 @@ from random import Random
 from typing import Literal
 
 from corgi.base.auth import roles
+from corgi.base.auth.certificate_times import CertificateTimes
+from corgi.base.auth.directory import Edit, TokenRecord
 from corgi.base.auth.policy import record_of
 from corgi.base.auth.security import OPEN, Security
 from corgi.base.auth.tokens import SECRET_BYTES, digest_of, token_text
-from corgi.base.certificate_times import CertificateTimes
-from corgi.base.command import Buffer
-from corgi.base.directory import Edit, TokenRecord
+from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ports import Message
 from corgi.broker.users.changes import SPREAD_S

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.base.batch import patched_prefix
+from corgi.base.batches.batch import patched_prefix
 from corgi.base.ids import Offset
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.topics import chunk_pass
 from corgi.core.delivery import chunk_slices, reads
-from corgi.core.state import compaction
-from corgi.core.state.index import Change, PartitionLog
+from corgi.core.state.partitions import compaction
+from corgi.core.state.partitions.index import Change, PartitionLog
 from corgi.lab.sim.clients.queue_features import RETENTION
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 

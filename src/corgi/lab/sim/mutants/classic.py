@@ -10,7 +10,7 @@ from corgi.broker.consumers.classic import commits as classic_commits
 from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.transfers import GENERATION_BITS
 from corgi.broker.consumers.records import StoredClassic
-from corgi.core.state.cursors import Cursor
+from corgi.core.state.consumers.cursors import Cursor
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from corgi.core.state import reclaim
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions import reclaim
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.clients.queue_features import SETTLED, SHARES
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 

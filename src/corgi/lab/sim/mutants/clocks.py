@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from corgi.base.command import ANY_WRITER, Buffer
+from corgi.base.cluster.command import ANY_WRITER, Buffer
 from corgi.broker.paxos_groups.group import Group
 from corgi.broker.time import timekeeper
 from corgi.broker.time.elapsed import ElapsedTime

@@ -8,8 +8,8 @@ from typing import Any
 from corgi.base.ids import Offset
 from corgi.broker.topics import compaction as driver
 from corgi.broker.topics import compaction_plan, retention, time_lookups
-from corgi.core.state import compaction
-from corgi.core.state.partition_transactions import PartitionTransactions
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
+from corgi.core.state.partitions import compaction
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.base.command import VALUE_HEADER_BYTES, Buffer
+from corgi.base.cluster.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.broker.node.forwarding import Forwarding
 from corgi.broker.node.paxos_host import PaxosHost
@@ -20,7 +20,7 @@ from corgi.core.paxos.quorum import Members
 from corgi.core.paxos.replica import Replica
 from corgi.core.state import group_state
 from corgi.core.state.machine import Machine
-from corgi.core.state.producers import Producer
+from corgi.core.state.partitions.producers import Producer
 from corgi.lab.sim.mutants.mutant import PLAIN, SAFETY, Mutant
 
 

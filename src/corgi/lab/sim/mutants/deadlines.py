@@ -11,16 +11,16 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.delays import requests, scheduler
 from corgi.broker.delays.requests import DelayRequests
 from corgi.broker.queues.settlement.leasing import Leasing, Terms
 from corgi.broker.queues.settlement.limits import Limits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.topics import retention
-from corgi.core.state.dedup import DedupEntry, DedupIds
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.timers import encode_timer
+from corgi.core.state.delays.dedup import DedupEntry, DedupIds
+from corgi.core.state.delays.timers import encode_timer
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.clients.queue_features import LIMITS, RETENTION
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 from corgi.lab.sim.run import Options

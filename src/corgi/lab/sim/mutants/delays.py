@@ -9,11 +9,11 @@ from typing import Any
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.broker.delays import release, requests
-from corgi.core.state import timers
+from corgi.core.state.delays import timers
+from corgi.core.state.delays.timer_table import Timer, firing_key
+from corgi.core.state.delays.timers import encode_timer
 from corgi.core.state.group_state import GroupState
 from corgi.core.state.outcomes import AppendResult
-from corgi.core.state.timer_table import Timer, firing_key
-from corgi.core.state.timers import encode_timer
 from corgi.lab.sim.clients.queue_features import TIMER_BURSTS
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 

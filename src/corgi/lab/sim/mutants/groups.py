@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from corgi.base.command import Data
+from corgi.base.cluster.command import Data
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.broker.consumers.assignment import Unit
@@ -21,12 +21,12 @@ from corgi.broker.transactions.in_doubt import InDoubt
 from corgi.broker.transactions.record_format import TransactionState
 from corgi.client.core.progress import Progress, Range
 from corgi.core.state import rules
+from corgi.core.state.atomic.partition_transactions import PartitionTransactions
+from corgi.core.state.atomic.transactions import Transactions
 from corgi.core.state.commands import CursorGuard, GuardKind
-from corgi.core.state.cursors import Cursor, CursorKey, Cursors
+from corgi.core.state.consumers.cursors import Cursor, CursorKey, Cursors
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.index import PartitionLog
-from corgi.core.state.partition_transactions import PartitionTransactions
-from corgi.core.state.transactions import Transactions
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from corgi.base.ids import Offset
-from corgi.base.queue_controls import NO_CONTROLS
+from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.dispatch import priorities
 from corgi.broker.queues.dispatch.throttle import Throttle

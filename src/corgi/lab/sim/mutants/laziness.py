@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.broker.election.lead_table import LeadTable
 from corgi.broker.replication.rounds import Rounds

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.base.settlements import Verdict
+from corgi.base.jobs.settlements import Verdict
 from corgi.broker.queues import transitions
 from corgi.broker.queues.dispatch.timed_leases import TimedLeases
 from corgi.broker.queues.settlement.leasing import Grant, Leasing

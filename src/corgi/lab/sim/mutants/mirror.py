@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from corgi.base.job_state import CopiedSchedule, GroupControls, Item
-from corgi.base.mirrors import MirrorEntry
-from corgi.core.state import copied_jobs, early_progress, job_changes, mirrored
+from corgi.base.mirroring.job_state import CopiedSchedule, GroupControls, Item
+from corgi.base.mirroring.mirrors import MirrorEntry
 from corgi.core.state.group_state import GroupState
-from corgi.core.state.index import MirrorState, PartitionLog
+from corgi.core.state.mirroring import copied_jobs, early_progress, job_changes, mirrored
+from corgi.core.state.partitions.index import MirrorState, PartitionLog
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options
 from corgi.mirror.cuts import Cut, CutMessages

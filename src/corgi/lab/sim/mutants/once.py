@@ -11,8 +11,8 @@ import msgspec
 from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.key_index.key_search import KeySearch
 from corgi.client.consume.leases.pump import Pump
-from corgi.core.state.dedup import DedupIds
-from corgi.core.state.schedules import Fired, Schedules
+from corgi.core.state.delays.dedup import DedupIds
+from corgi.core.state.delays.schedules import Fired, Schedules
 from corgi.lab.sim.clients.queue_features import ONCE
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 

@@ -13,8 +13,8 @@ from corgi.broker.queues.dispatch.scanner import Scanner
 from corgi.broker.queues.settlement.limits import Limits
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.trace import timeline
-from corgi.core.state.settled import Settled
-from corgi.core.state.settled_sets import SettledSets
+from corgi.core.state.queues.settled import Settled
+from corgi.core.state.queues.settled_sets import SettledSets
 from corgi.lab.sim.clients import queue_features as features
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 from corgi.lab.sim.run import Options

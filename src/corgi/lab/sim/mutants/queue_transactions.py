@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from corgi.broker.queues.dispatch.scanner import Scanner
-from corgi.core.state import mirrored
-from corgi.core.state.queue_transactions import QueueTransactions
-from corgi.core.state.settled import Settled
+from corgi.core.state.atomic.queue_transactions import QueueTransactions
+from corgi.core.state.mirroring import mirrored
+from corgi.core.state.queues.settled import Settled
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options
 

@@ -16,9 +16,9 @@ from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.workers import Worker
 from corgi.broker.trace.index import Segment
 from corgi.client.core.queue_workers import Attachment, QueueWorkers
-from corgi.core.state import settled_sets
-from corgi.core.state.settled import Settled, settle
-from corgi.core.state.settlement_records import Settlement
+from corgi.core.state.queues import settled_sets
+from corgi.core.state.queues.settled import Settled, settle
+from corgi.core.state.queues.settlement_records import Settlement
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 from corgi.wire.queue_messages import Work
 

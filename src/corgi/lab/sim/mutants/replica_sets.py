@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId, Slot
 from corgi.broker.membership.balance import Weights
 from corgi.broker.membership.replica_sets import ReplicaSets

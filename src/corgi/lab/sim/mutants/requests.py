@@ -9,7 +9,7 @@ from typing import Any
 from corgi.base.ids import GroupId, Offset
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.queries import PendingQuery, Queries
-from corgi.core.state.index import PartitionLog
+from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.base.settlements import Cause
+from corgi.base.jobs.settlements import Cause
 from corgi.broker.queues.outcomes.reports import Inquiry
 from corgi.client.results.batch_format import SUCCEEDED
 from corgi.client.results.batch_states import BatchStates
-from corgi.core.state import job_endings
-from corgi.core.state.ending_ranges import Reason
+from corgi.core.state.queues import job_endings
+from corgi.core.state.queues.ending_ranges import Reason
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from corgi.broker.spool import group_spool
 from corgi.core.log.spool import Entry, decode_file
-from corgi.core.state import spooled
+from corgi.core.state.partitions import spooled
 from corgi.lab.sim.mutants.mutant import PLAIN, Mutant
 
 

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.base.settlements import Verdict
+from corgi.base.jobs.settlements import Verdict
 from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.steering import backoffs
 from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.broker.queues.transitions import Fate, State, Transition
-from corgi.core.state.dedup import DedupEntry, DedupIds
-from corgi.core.state.settlement_records import NO_WAIT
+from corgi.core.state.delays.dedup import DedupEntry, DedupIds
+from corgi.core.state.queues.settlement_records import NO_WAIT
 from corgi.lab.sim.mutants.leases import charge
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from corgi.base.command import Buffer
+from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Ballot, NodeId, Slot
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, SnapshotName
 from corgi.broker.node.node import Node
@@ -22,9 +22,9 @@ from corgi.core.log.writer import LogEnd
 from corgi.core.paxos.acceptor import Vote
 from corgi.core.paxos.leader import Candidate
 from corgi.core.paxos.node_messages import SlotRead
-from corgi.core.state import compaction
-from corgi.core.state.compaction import NewestOffsets
-from corgi.core.state.index import FrozenLog, PartitionLog
+from corgi.core.state.partitions import compaction
+from corgi.core.state.partitions.compaction import NewestOffsets
+from corgi.core.state.partitions.index import FrozenLog, PartitionLog
 from corgi.lab.sim.mutants.mutant import PLAIN, SAFETY, Mutant
 from corgi.lab.sim.snapshots import SimSnapshots
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.core.state.coordinators import Coordinators
+from corgi.core.state.consumers.coordinators import Coordinators
 from corgi.lab.sim.mutants.mutant import Mutant
 from corgi.lab.sim.run import Options
 

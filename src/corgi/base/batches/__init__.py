@@ -1,0 +1,1 @@
+"""The parts of record batches: headers, codecs, digests, and the chunks and objects that hold them."""

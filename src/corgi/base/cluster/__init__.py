@@ -1,0 +1,1 @@
+"""What nodes share: addresses, commands, replica sets, gossip and health."""

@@ -1,0 +1,1 @@
+"""The formats of jobs: headers, settlements, results, dead letters, journals and declarations."""

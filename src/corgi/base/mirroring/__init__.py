@@ -1,0 +1,1 @@
+"""What a mirror copies to another cluster, and the records of a handover."""

@@ -1,0 +1,1 @@
+"""The commands for logins, users and tokens."""

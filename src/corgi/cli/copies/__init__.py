@@ -1,0 +1,1 @@
+"""The commands for data outside the cluster: backups, the object store and mirrors."""

@@ -1,0 +1,1 @@
+"""The commands that run the harnesses of ``corgi.lab``."""

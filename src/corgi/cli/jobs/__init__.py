@@ -1,0 +1,1 @@
+"""The commands for apps, jobs, queues, dead letters and traces."""

@@ -1,0 +1,1 @@
+"""The commands that manage topics, and publish and read their messages."""

@@ -1,0 +1,1 @@
+"""Transactions: their records, their markers, and their effect on partitions and queues."""

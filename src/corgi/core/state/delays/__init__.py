@@ -1,0 +1,1 @@
+"""Timers, schedules and deduplication IDs."""

@@ -1,0 +1,1 @@
+"""The state of topics with queues: settled sets, retries, endings and unique names."""

@@ -1,0 +1,1 @@
+"""Capturing and restoring a Paxos group's state."""
