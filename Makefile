@@ -83,8 +83,7 @@ contract: $(READY) ## Run every framework's workers through every fault: make co
 	CONTRACT=$${CONTRACT:-all} $(BIN)/python -m pytest -qs -p no:randomly tests/contract $(ARGS)
 
 compat: $(READY) ## Run the programs of earlier releases, if they are beside the checkout
-	@sh tools/patch-release-checks.sh ../shared/compat build/compat
-	@sh tools/check-releases.sh $(BIN) build/compat
+	@sh tools/check-releases.sh $(BIN) ../shared/compat
 
 containers: ## Build the image and run the systemd unit, without a container engine
 	sh tools/check-containers.sh $(ARGS)

@@ -164,7 +164,7 @@ class Cluster:
         rise_after_s: float = RISE_AFTER_S,
         founders: int = 0,
         retention_interval_s: float = 1.0,
-        level: Level = levels.SERVED,
+        level: Level | None = None,
     ) -> None:
         """Start the nodes. Messages that tests store in `__events` are kept for at most ``retention_interval_s``."""
         self.clock = TestClock()
@@ -172,7 +172,7 @@ class Cluster:
         self.wrong_ms = wrong_ms or {}
         self.versions = dict(versions or {})  # the versions that nodes on an older release present to their peers
         self.levels: dict[NodeId, tuple[Level, frozenset[NodeId]]] = {}  # the feature level in each data folder
-        self.first_level = level  # in a data folder that has recorded no other
+        self.first_level = level or levels.SERVED  # in a data folder that has recorded no other
         self.rise_after_s = rise_after_s
         self.members = tuple(NodeId(n) for n in range(1, nodes + 1))
         self.founders = self.members[:founders]

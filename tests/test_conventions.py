@@ -355,14 +355,80 @@ def test_test_module_names_are_unique() -> None:
 
 # They read or write stored data, or let a Paxos group rise through the earlier levels.
 KNOW_EARLY_LEVELS = ("base/", "core/", "server/backup/", "lab/", "broker/replication/fencing", "broker/time/elapsed")
+LEVEL_NAMES = {name: level for name, level in vars(levels).items() if type(level) is int and name.isupper()}
+FEATURES = {name: level for name, level in LEVEL_NAMES.items() if name not in ("FIRST", "SERVED", "NEWEST")}
+MARK = re.compile(r"Until level (\d+):")
+# What stands for a feature level or a protocol version without naming it.
+STAND_IN = re.compile(r"[\w.]*journal\.format|state\.format|\w*newest_format|(self\.)?_format\(.*\)|[\w.]*\.level")
+
+
+def complaints_about_marks(text: str) -> Iterator[str]:
+    """Check that the code for a level that is no longer served has been deleted."""
+    for level in MARK.findall(text):
+        if int(level) != levels.SERVED + 1:
+            yield f"has the mark of level {level}: delete that code, or mark it with the unreleased level"
+
+
+def complaints_about_levels(text: str, features: dict[str, int] = FEATURES) -> Iterator[str]:
+    """Check that each branch on a feature level is for the unreleased one, and has the mark in its function."""
+    if not re.search(r"level|format", text):
+        return
+    lines = text.splitlines()
+    for name in re.findall(r"\blevels(?:\.| import .*\b)([A-Z_]+)\b", text):
+        if features.get(name, levels.SERVED + 1) <= levels.SERVED:
+            yield f"uses {name}, which every served cluster has: delete the branch"
+    for function in ast.walk(ast.parse(text)):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            first = min([function.lineno, *[one.lineno - 1 for one in function.decorator_list]])
+            if not MARK.search("\n".join(lines[first - 1 : function.end_lineno])):
+                for check in level_checks(function, features):
+                    yield f"{function.name} depends on {check} without the mark 'Until level {levels.SERVED + 1}:'"
+
+
+def level_checks(function: ast.AST, features: dict[str, int]) -> Iterator[str]:
+    for node in ast.walk(function):
+        match node:
+            case ast.Attribute(ast.Name("levels"), name) if features.get(name, 0) > levels.SERVED:
+                yield name
+                continue
+            case ast.If(test) | ast.IfExp(test) | ast.UnaryOp(ast.Not(), test) | ast.Call(ast.Name("bool"), [test]):
+                tested = [test]
+            case ast.Compare(test, _, [ast.Constant(int())]):
+                tested = [test]
+            case ast.BoolOp(_, tested) | ast.comprehension(ifs=tested):
+                pass
+            case _:
+                continue
+        yield from filter(STAND_IN.fullmatch, map(ast.unparse, tested))
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        "if level >= levels.OLD: pass",
+        "if level >= levels.NEW: pass",
+        "if not self.journal.format: pass",
+        "shares = bool(journal.format)",
+        "if message.handles and self._format(part): pass",
+        "if routing.level >= 11: pass",
+    ],
+)
+def test_unmarked_branch_on_a_level_is_found(check: str) -> None:
+    features = {"OLD": levels.SERVED, "NEW": levels.SERVED + 1}
+    assert list(complaints_about_levels(f"def f():\n    {check}\n", features))
+    marked = f"def f():\n    {check}  # Until level {levels.SERVED + 1}: a reason.\n"
+    assert bool(list(complaints_about_levels(marked, features))) == ("OLD" in check)
+
+
+def test_mark_of_a_served_level_is_found() -> None:
+    assert list(complaints_about_marks(f"# Until level {levels.SERVED}: a reason."))
+    assert not list(complaints_about_marks(f"# Until level {levels.SERVED + 1}: a reason."))
 
 
 def test_only_stored_data_needs_the_levels_up_to_the_served_one() -> None:
-    early = [
-        name for name, level in vars(levels).items() if type(level) is int and levels.FIRST < level <= levels.SERVED
-    ]
-    uses = re.compile(rf"\blevels(?:\.| import .*\b)({'|'.join(set(early) - {'SERVED'})})\b")
-    files = [
-        path for path in SOURCE.rglob("*.py") if not path.relative_to(SOURCE).as_posix().startswith(KNOW_EARLY_LEVELS)
-    ]
-    assert not [line for path in files for line in told(path, iter(uses.findall(text_of(path))))]
+    found = []
+    for path in SOURCE.rglob("*.py"):
+        found += told(path, complaints_about_marks(text_of(path)))
+        if not path.relative_to(SOURCE).as_posix().startswith(KNOW_EARLY_LEVELS):
+            found += told(path, complaints_about_levels(text_of(path)))
+    assert not found

@@ -31,6 +31,9 @@ def released(tmp_path: Path) -> Path:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / CHANGELOG).write_text(f"# Changelog\n\n{RELEASED}")
+    settings = json.loads((tmp_path / feature_levels.RELEASED_SETTINGS).read_text())
+    settings.pop(str(levels.NEWEST), None)  # the next start closes it
+    (tmp_path / feature_levels.RELEASED_SETTINGS).write_text(json.dumps(settings))
     return tmp_path
 
 

@@ -21,17 +21,10 @@ TESTS = (
     "tests/tls/test_production_guide.py",
 )
 # The tests of pages that this release breaks, each with a text that its required action has in backticks.
-BROKEN = {
-    "tests/docs/test_guides.py::test_the_code_of_a_guide_runs[steering-jobs]": "mq.groups.create()",
-    "tests/docs/test_guides.py::test_guide_holds_for_any_placement[steering-jobs-": "mq.groups.create()",
-}
+BROKEN: dict[str, str] = {}
 # The internals that those tests use, and what has replaced them.
 MOVED = {
-    "from corgi.auth.": "from corgi.base.auth.",
-    "from corgi.runtime.": "from corgi.server.runtime.",
-    "from corgi.tls.": "from corgi.wire.tls.",
-    "from corgi.state.topics import default_anchor": "from corgi.core.state.topics import family_anchor",
-    "default_anchor(one, groups)": "family_anchor(one, groups) % groups",
+    "from corgi.core.state.topics import": "from corgi.core.state.metadata.topics import",
 }
 FROM_RELEASE = ("README.md", "docs", "examples", "deploy")
 

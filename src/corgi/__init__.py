@@ -11,7 +11,7 @@ import os
 
 from corgi._installation import check_installation
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 _CLIENT_ONLY = check_installation(os.path.dirname(os.path.dirname(__file__)))
 _NAMES = {

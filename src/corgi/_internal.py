@@ -11,9 +11,9 @@ from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.named_letters import NamedSelection
 from corgi.client.admin.queues import checked_stats, count_messages, count_succeeded, pause_check
 from corgi.client.admin.setting_texts import is_duration, setting_text
-from corgi.client.admin.topics import feature_level, history_of, read_previews
+from corgi.client.admin.topics import history_of, read_previews
 from corgi.client.admin.unknown_groups import group_warnings_to
-from corgi.client.admin.users import has_login, may_connect_again, renew_login
+from corgi.client.admin.users import may_connect_again, renew_login
 from corgi.client.app.app import wrap_submits
 from corgi.client.app.declarations import is_function_of
 from corgi.client.app.link import cluster_or_fixture
@@ -145,14 +145,12 @@ __all__ = [
     "due_time",
     "error_pattern",
     "fates_of",
-    "feature_level",
     "finish_running",
     "finish_with_result",
     "green",
     "group_warnings_to",
     "handled_from",
     "handler_pool",
-    "has_login",
     "has_password_file",
     "history_of",
     "is_duration",

@@ -9,7 +9,7 @@ import pytest
 
 import corgi
 from corgi.testing.embedded import Broker
-from server.release_sources import RELEASES, source_of
+from server.release_sources import RELEASES, SUPPORTED, source_of
 from waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
@@ -24,7 +24,7 @@ async def backup(*arguments, **variables):
 
 
 async def test_earlier_release_takes_a_backup_of_the_newest_level(tmp_path):
-    earlier = source_of(RELEASES["0.9.0"][0], tmp_path)
+    earlier = source_of(RELEASES[SUPPORTED[0]][0], tmp_path)
     async with Broker() as broker, corgi.connect(broker.servers) as mq:
         await mq.nodes.configure(offset_expiry_ms=86_400_000, transactional_id_expiry_ms=86_400_000)
         await mq.topics.create("jobs", kind="jobs", partitioner="crc32")

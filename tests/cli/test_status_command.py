@@ -76,15 +76,15 @@ def test_a_node_that_has_not_applied_the_feature_level_is_not_healthy(level: int
 def test_emptied_nodes_neither_lead_nor_lower_the_feature_level(counter: str) -> None:
     replies = [reply(1, leader=0, voting=False, term=0), reply(2, leader=0, voting=False, term=0), reply(3)]
     for one in replies:
-        one.counters.update(feature_level=1, feature_level_known=9, feature_level_noted=9)
+        one.counters.update(feature_level=1, feature_level_known=11, feature_level_noted=11)
     for one in replies[:2]:
         one.counters[counter] = 1
-    replies[2].counters["feature_level"] = 9
+    replies[2].counters["feature_level"] = 11
     report = survey("c", [node(1), node(2), node(3)], replies)
     codes = {one["code"] for one in report["findings"]}
     assert codes & {"majority-lost", "no-leader", "starting"} == {"majority-lost", "no-leader"}
     assert [one["leads"] for one in report["nodes"]] == [[], [], []]
-    assert report["feature_level"]["level"] == 9
+    assert report["feature_level"]["level"] == 11
 
 
 def after_a_power_loss(number: int, topics: int) -> StatusReply:

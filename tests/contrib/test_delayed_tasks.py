@@ -10,7 +10,7 @@ import corgi
 from corgi.base.limits import REMEMBERED_MS, REPEAT_S
 from corgi.client.core.requests import RequestTracker
 from corgi.contrib import jobs
-from corgi.contrib.jobs import delays, workers
+from corgi.contrib.jobs import workers
 from corgi.wire.dedup_messages import PublishOnceReply
 from corgi.wire.delay_messages import PublishLaterReply
 
@@ -85,17 +85,8 @@ async def test_running_task_without_the_right_to_search_repeats_the_same_timer(c
 @pytest.fixture
 def may_only_publish(monkeypatch):
     """The running task belongs to another queue, and its user may not consume this one."""
-    monkeypatch.setattr(delays, "has_login", lambda _: True)
     monkeypatch.setattr(RUNNING, "topic", "other.default")
     monkeypatch.setattr(corgi.Corgi, "trace", mock.AsyncMock(side_effect=corgi.CorgiError("permission-denied")))
-
-
-async def test_older_node_stores_a_task_for_another_service_once(
-    connection, virtual_cluster, monkeypatch, may_only_publish
-):
-    monkeypatch.setattr(delays, "feature_level", lambda _: 10)
-    monkeypatch.setattr(delays, "was_sent", mock.AsyncMock(side_effect=corgi.CorgiError("permission-denied")))
-    await test_task_that_was_published_during_a_partition_is_not_sent_again(connection, virtual_cluster, in_task=True)
 
 
 async def test_task_for_another_service_is_stored_once_after_hours(connection, virtual_cluster, may_only_publish):
@@ -104,7 +95,7 @@ async def test_task_for_another_service_is_stored_once_after_hours(connection, v
         sending = asyncio.create_task(send(connection, in_task=True))
         await lost.wait()
         await asyncio.sleep(FORGOTTEN_S)
-        virtual_cluster.leap(2 * delays.DEDUP_FOR_S)
+        virtual_cluster.leap(2 * 3600)
         await asyncio.sleep(FORGOTTEN_S)
         virtual_cluster.heal()
         await sending
@@ -122,13 +113,6 @@ async def test_task_for_another_service_is_stored_once_without_an_id(
         await asyncio.sleep(FORGOTTEN_S)
         virtual_cluster.heal()
         await sending
-    assert await stored(connection) == [b"task"]
-
-
-async def test_full_table_of_deduplication_ids_refuses_no_task(connection, monkeypatch, may_only_publish):
-    monkeypatch.setattr(delays, "feature_level", lambda _: 10)
-    monkeypatch.setattr("corgi.core.state.delays.dedup.IDS_MAX", 0)
-    await send(connection, in_task=True)
     assert await stored(connection) == [b"task"]
 
 

@@ -4,14 +4,11 @@ import asyncio
 import time
 from datetime import UTC, datetime
 
-import msgspec
 import pytest
 import sqlalchemy as sa
 
 import corgi
-from corgi.base import levels
 from corgi.contrib.stored_outbox import runs
-from corgi.contrib.stored_outbox.rows import Row
 from outbox_support import TABLE, Table
 from results_support import TOPIC
 from waiting import eventually
@@ -157,13 +154,3 @@ async def test_row_that_the_cluster_may_have_forgotten_is_refused(mq, table, mon
     table.execute(sa.update(TABLE).values(run_id=None))
     await table.flush()
     assert sorted(await stored(mq)) == [b"forgotten", b"order"]
-
-
-async def test_rows_wait_unmarked_for_the_feature_level_and_an_upgraded_relay(mq, table, monkeypatch):
-    monkeypatch.setattr(levels, "JOB_NAMES", levels.NEWEST + 1)
-    table.submit("a", name="order")
-    await table.flush()
-    [row] = table.execute(sa.select(TABLE).where(TABLE.c.id >= 0))
-    assert (await errors_of(table), row["run_id"]) == (["unsupported-version"], None)
-    with pytest.raises(msgspec.ValidationError):
-        Row(*map(row.get, Row._fields)).header_list()

@@ -23,7 +23,7 @@ CHART = DEPLOY / "helm" / "corgi"
 RELEASE, NAMESPACE = "mq", "prod"
 SERVICE = f"{RELEASE}.{NAMESPACE}.svc.cluster.local"
 CLUSTER_ID = "c0" * 16
-RELEASES = {"0.3.0": "f55f736c", "0.9.0": "0319af0f"}
+RELEASES = {"0.3.0": "f55f736c", "0.11.0": "e3901b5b"}
 WORKLOADS = ("StatefulSet", "Deployment", "Job", "CronJob")
 
 Manifest = dict[str, Any]

@@ -192,8 +192,8 @@ def test_an_unfinished_drain_deletes_no_pod_and_is_rolled_back(cluster: Kubernet
 
 @pytest.mark.campaign
 @pytest.mark.integration("git-history")
-def test_a_release_of_0_9_0_is_upgraded_and_then_resized(cluster: Kubernetes, tmp_path: Path) -> None:
-    old, files = unpack_release("0.9.0", tmp_path / "old", "src", "deploy/helm"), tmp_path / "files"
+def test_the_previous_release_is_upgraded_and_then_resized(cluster: Kubernetes, tmp_path: Path) -> None:
+    old, files = unpack_release("0.11.0", tmp_path / "old", "src", "deploy/helm"), tmp_path / "files"
     hosts = [f"mq-{number}.{SERVICE}" for number in (1, 2, 3)]
     assert main(["cluster", "init", "--nodes", ",".join(hosts), "--dir", str(files)]) == 0
     secret = {
@@ -202,9 +202,9 @@ def test_a_release_of_0_9_0_is_upgraded_and_then_resized(cluster: Kubernetes, tm
     cluster.secrets["mq-tls"] = {
         key: path.read_text() for key, path in (secret | {"ca.crt": files / "ca/ca.crt"}).items()
     }
-    cluster.images["corgi:0.9.0"] = old / "src"
+    cluster.images["corgi:0.11.0"] = old / "src"
     values = {"clusterId": json.loads((files / "ca/cluster.json").read_text())["cluster"], "config": SMALL}
-    cluster.install(values | {"image": "corgi:0.9.0", "tls": {"secretName": "mq-tls"}}, old / "deploy/helm/corgi")
+    cluster.install(values | {"image": "corgi:0.11.0", "tls": {"secretName": "mq-tls"}}, old / "deploy/helm/corgi")
     cluster.wait_until_ready()
     with application(cluster, files, hosts[0]) as ask:
         ask("start")

@@ -20,19 +20,19 @@ def install_earlier_release(release: Release) -> None:
     shell.source = shell.home / "earlier"
     shell.image = images.RELEASE
     helm_install, *_ = release.prepare(**SMALL)
-    shell.run(f"{helm_install} --wait")  # its guide did not wait
+    shell.run(helm_install)
     shell.source = guide.ROOT
     release.add_application()
 
 
 def test_rolling_upgrade_from_earlier_release_and_rollback(release: Release) -> None:
     install_earlier_release(release)
-    access = release.access("mq")  # that release's certificate does not name mq-ready
+    access = release.access("mq")
     release.report("the upgrade:")
     with release.traffic(access) as upgrade:
         release.upgrade(image=images.CHECKOUT)
     assert images_of(release) == {images.CHECKOUT}
-    release.report("the rollback, whose pods do not wait for the DNS cache:")
+    release.report("the rollback:")
     with release.traffic(access):
         release.shell.run(guide.inline(UPGRADING, "helm rollback mq"))
     assert images_of(release) == {images.RELEASE}

@@ -270,8 +270,8 @@ async def test_mismatched_peer_is_refused_and_logged_once(
 
 def hello(**changes: object) -> PeerHello:
     said = {
-        "version_min": 1, "version_max": PEER_VERSION, "cluster": CLUSTER, "node": NodeId(2), "incarnation": bytes(16),
-        "boot": 1, "purpose": DATA, "groups": 4,
+        "version_min": PEER_VERSION_MIN, "version_max": PEER_VERSION, "cluster": CLUSTER, "node": NodeId(2),
+        "incarnation": bytes(16), "boot": 1, "purpose": DATA, "groups": 4,
     }  # fmt: skip
     return PeerHello(**{**said, **changes})  # type: ignore[arg-type]
 

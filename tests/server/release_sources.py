@@ -19,8 +19,9 @@ RELEASES = {
     "0.8.0": ("ea55fa57", 8),
     "0.9.0": ("0319af0f", 9),
     "0.10.0": ("aefac14d", 10),
+    "0.11.0": ("e3901b5b", 11),
 }
-SUPPORTED = [name for name, (_, level) in RELEASES.items() if level >= 9]  # their programs work with this release
+SUPPORTED = [name for name, (_, level) in RELEASES.items() if level >= 11]  # their programs work with this release
 OUTDATED = [name for name in RELEASES if name not in SUPPORTED]
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -1,4 +1,4 @@
-"""The programs of releases before 0.9.0 show their users the remedy when a node refuses them."""
+"""The programs of releases before 0.11.0 show their users the remedy when a node refuses them."""
 
 import asyncio
 import os

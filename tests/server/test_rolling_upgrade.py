@@ -1,4 +1,4 @@
-"""Clusters of earlier releases are upgraded: node by node under load from 0.9.0 on, and in two other ways before."""
+"""Clusters of earlier releases are upgraded: node by node under load from 0.11.0 on, and in two other ways before."""
 
 from __future__ import annotations
 
@@ -300,7 +300,7 @@ async def publish_with_its_sdk(cluster: MixedCluster) -> None:
 
 
 async def check_upgraded(cluster: MixedCluster) -> None:
-    """Check that the cluster serves its old messages and a new one, at a level that leaves the way back to 0.9.0."""
+    """Check that the cluster serves its old messages and a new one, at a level that leaves the way back to 0.11.0."""
     async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
         await mq.publish("t", b"6")
         assert sorted([int(message.value) async for message in mq.replay("t")]) == list(range(7))
@@ -315,7 +315,7 @@ async def test_outdated_cluster_is_refused_until_it_is_stopped_and_started(tmp_p
     cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES[release][0], tmp_path))
 
     def has_logged(node: int, outdated: int) -> bool:
-        return f"node {outdated} runs a release before 0.9.0" in cluster.node(node).log.read_text()
+        return f"node {outdated} runs a release before 0.11.0" in cluster.node(node).log.read_text()
 
     await asyncio.to_thread(cluster.start_outdated)
     try:
@@ -330,21 +330,27 @@ async def test_outdated_cluster_is_refused_until_it_is_stopped_and_started(tmp_p
         await asyncio.to_thread(cluster.stop)
 
 
-@pytest.mark.parametrize("release", OUTDATED if CAMPAIGN else OUTDATED[-1:])
-async def test_outdated_cluster_is_rolled_through_0_9_0(tmp_path: Path, release: str) -> None:
-    cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES[release][0], tmp_path))
+@pytest.mark.parametrize("release", ["0.9.0", "0.10.0"] if CAMPAIGN else ["0.10.0"])
+async def test_cluster_of_0_11_0_is_refused_until_its_level_is_raised(tmp_path: Path, release: str) -> None:
+    commit, old_level = RELEASES[release]
+    cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     (tmp_path / "between").mkdir()
     await asyncio.to_thread(cluster.start_outdated)
     try:
         await publish_with_its_sdk(cluster)
-        cluster.source = source_of(RELEASES["0.9.0"][0], tmp_path / "between")
+        cluster.source = source_of(RELEASES["0.11.0"][0], tmp_path / "between")
         for number in (1, 2, 3):
             await asyncio.to_thread(cluster.change, number, old=True)
+        await asyncio.to_thread(cluster.change, 2, old=False)
+        await eventually(lambda: "node 2 needs feature level 11" in cluster.node(2).log.read_text())
+        await asyncio.to_thread(cluster.change, 2, old=True)
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+            refusal = levels.outdated_cluster(old_level).message
+            await status_when(mq, lambda report: report["problems"] == [refusal])
+            with pytest.raises(corgi.CorgiError, match=refusal):
+                await mq.publish("t", b"refused")
+            assert await mq.raise_level() == levels.SERVED
             await status_when(mq, lambda report: bool(report["healthy"]))
-            command = "-m", "corgi", "cluster", "level", "--raise", "--cluster", cluster.native
-            done = await run_program(cluster.source, *command)
-            assert done.returncode == 0, done.stderr
             for number in (1, 2, 3):
                 await asyncio.to_thread(cluster.change, number, old=False)
                 await status_when(mq, lambda report: bool(report["healthy"]))

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.errors import BY_CODE, BY_NUMBER, CorgiError
+from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.wire import messages as m
@@ -13,7 +13,6 @@ from corgi.wire.client_session import Answer, CallerSession
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import Request, ServerSession
-from corgi.wire.spool_messages import SpoolReply
 
 CLUSTER = bytes(range(16))
 BATCH = b"b" * 61
@@ -108,16 +107,16 @@ def test_incompatible_versions_are_refused_with_a_message(low: int, high: int) -
     assert str(high) in str(pair.client.failure)
 
 
-@pytest.mark.parametrize("high", [-1, 1, 2])
-def test_client_before_0_9_is_refused_with_the_remedy(high: int) -> None:
-    with pytest.raises(CorgiError, match=r"before 0\.9\.0.*upgrade it"):
+@pytest.mark.parametrize("high", [-1, 1, 3])
+def test_outdated_client_is_refused_with_the_remedy(high: int) -> None:
+    with pytest.raises(CorgiError, match=r"before 0\.11\.0.*upgrade it"):
         Pair(hello=False).server.request(frame_of(m.Hello(1, high)))
 
 
 @pytest.mark.parametrize("verb", ["speaks", "supports"])
-def test_node_before_0_9_is_refused_with_the_remedy(verb: str) -> None:
+def test_outdated_node_is_refused_with_the_remedy(verb: str) -> None:
     pair = Pair(hello=False)
-    pair.server.fail(CorgiError("unsupported-version", f"this node {verb} versions 1 to 2, the other side 3 to 4"))
+    pair.server.fail(CorgiError("unsupported-version", f"this node {verb} versions 1 to 3, the other side 4 to 4"))
     pair.down()
     assert pair.client.failure is not None
     assert "upgrade the nodes first" in pair.client.failure.message
@@ -129,24 +128,13 @@ def test_a_newer_client_is_met_at_our_version() -> None:
     assert pair.server.version == m.NATIVE_VERSION
 
 
-@pytest.mark.parametrize(("version", "code"), [(3, "overloaded"), (4, "topic-full")])
-def test_a_full_topic_is_named_to_clients_that_know_its_error(version: int, code: str) -> None:
-    pair = Pair(hello=False)
-    pair.server.request(frame_of(m.Hello(1, version)))
-    pair.server.reply(7, m.ErrorReply(BY_CODE["topic-full"].number, "full"))
-    pair.server.reply(8, SpoolReply(((0, 5, 1), (BY_CODE["topic-full"].number, -1, -1))))
-    _, refusal, spooled = pair.down()
-    assert refusal.message.error == BY_CODE[code].number
-    assert spooled.message.results == ((0, 5, 1), (BY_CODE[code].number, -1, -1))
-
-
 @pytest.mark.parametrize("cluster", ["00" * 16, "no hex"])
 def test_a_client_of_another_cluster_is_refused(cluster: str) -> None:
     with pytest.raises(CorgiError, match="wrong-cluster"):
-        Pair(hello=False).server.request(frame_of(m.Hello(1, 3, cluster=cluster)))
+        Pair(hello=False).server.request(frame_of(m.Hello(1, 4, cluster=cluster)))
     pair = Pair(hello=False)
-    pair.server.request(frame_of(m.Hello(1, 3, cluster=CLUSTER.hex())))
-    assert pair.server.version == 3
+    pair.server.request(frame_of(m.Hello(1, 4, cluster=CLUSTER.hex())))
+    assert pair.server.version == 4
 
 
 def test_nothing_is_taken_before_the_hello_and_no_second_one() -> None:

@@ -14,9 +14,9 @@ from tools.kubernetes.programs import FOLDER, ROOT, ClusterError
 
 PAUSE = "localhost/pause:1"
 CHECKOUT = "localhost/corgi:checkout"
-# The first release whose chart has run on a real Kubernetes.
-RELEASE = "localhost/corgi:0.9.0"
-RELEASE_COMMIT = "0319af0f"
+# The previous release, from which a cluster can be rolled.
+RELEASE = "localhost/corgi:0.11.0"
+RELEASE_COMMIT = "e3901b5b"
 
 _SOURCES = ("deploy/Containerfile", "pyproject.toml", "requirements.txt", "src")
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}

@@ -17,7 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-SERVED = Level(9)  # a Paxos group serves only from this level on (``broker/replication/gate``)
+SERVED = Level(11)  # a Paxos group serves only from this level on (``broker/replication/gate``)
 NEWEST = Level(11)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
@@ -165,6 +165,15 @@ def not_served() -> CorgiError:
         "unsettled",
         f"the cluster serves from feature level {SERVED} on, which this node has not seen yet. It rises when all "
         "members are connected: start them, or name a lost one with: corgi cluster level --raise --gone NODE",
+    )
+
+
+def outdated_cluster(level: int) -> CorgiError:
+    """Return a client's error for nodes of the previous release that still serve below SERVED."""
+    return CorgiError(
+        "unsupported-version",
+        f"the cluster is at feature level {level}, but this client needs level {SERVED}; "
+        "upgrade all nodes, and then activate it with: corgi cluster level --raise",
     )
 
 

@@ -26,7 +26,7 @@ CORRELATION_MAX = 2**32 - 1
 _REPLIES = Codec(REPLIES)
 _UNKNOWN_TYPE = re.compile(r"unknown frame type (\d{1,5})")
 OUTDATED_NODE = (
-    "the node runs a release before 0.9.0, which this client does not support; "
+    "the node runs a release before 0.11.0, which this client does not support; "
     "upgrade the nodes first, or use the client of their release"
 )
 

@@ -16,8 +16,8 @@ class PublishLater(WireRequest, frozen=True, array_like=True, gc=False):
     """Store the batch in the payload, and publish it to this partition when it is due.
 
     The due time is ``due_ms`` since 1970 or, if that is -1, ``delay_ms`` from now. The client chooses ``id``, and may
-    repeat a request with the same id. ``after`` names a timer that must be stored first. ``not_before_ms`` is the due
-    time of the client's previous message with this delay, and compensates for differences between the nodes' clocks.
+    repeat a request with the same id. ``not_before_ms`` is the due time of the client's previous message with this
+    delay, and compensates for differences between the nodes' clocks. ``after`` is ignored, and only keeps its position.
     """
 
     TYPE: ClassVar[int] = 39
@@ -36,8 +36,6 @@ class PublishLater(WireRequest, frozen=True, array_like=True, gc=False):
         _check_timer_id(self.id)
         check_partition(self.topic, self.partition)
         check_range("due_ms", self.due_ms, -1, DUE_MS_MAX)
-        if self.after:
-            _check_timer_id(self.after)
         check_range("not_before_ms", self.not_before_ms, 0, DUE_MS_MAX)
         check_range("delay_ms", self.delay_ms, 0, DUE_MS_MAX // 2)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)

@@ -123,7 +123,7 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
         stores: If False, this only reports which of the jobs are known.
         handles: The parent goes past the failures of these jobs, or undoes them, so they are cancelled and must not
             run again. It needs no ``mark``.
-        parents: The parent of each job, if they are several flows of the topic of ``parent``. It needs level 11.
+        parents: The parent of each job, if they are several flows of the topic of ``parent``.
     """
 
     TYPE: ClassVar[int] = 373

@@ -20,8 +20,7 @@ from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 
 NATIVE_VERSION = 4
-NATIVE_VERSION_MIN = 3  # that of release 0.9.0
-FULL_TOPICS_VERSION = 4  # Until level 11: the first version whose clients know the error topic-full
+NATIVE_VERSION_MIN = 4  # that of release 0.11.0
 REPLY_OFFSET = 128  # between the types of a request and of its reply
 USUAL_REPLY = 0
 FOLLOWING_DELETIONS_MAX = 16
@@ -293,7 +292,7 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     version: int = 0  # version of ``nodes``; if nodes disagree, the highest wins
     incarnation: str | None = None  # as in ``HelloReply``
     time_ms: int = 0  # the cluster's time; 0 if not reported
-    level: int = 0  # the active feature level; 0 if not reported
+    level: int = 0  # the active feature level; 0 while the node does not serve yet
 
 
 class CreateTopic(WireRequest, frozen=True, array_like=True, gc=False):

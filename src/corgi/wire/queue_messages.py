@@ -159,7 +159,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
             release 0.4.0 have none, and settle only the messages that their ``holder`` still has.
         postponed: The offsets in ``again`` whose attempt does not count.
         cause: ``Cause.CONSUMER``, or ``Cause.PURGE`` for a request that has only ``done``. None: the request is in the
-            form of ``base/jobs/legacy_settlements``, which the SDKs of 0.9.0 and 0.10.0 may send.
+            form of ``base/jobs/legacy_settlements``, which the SDK of 0.11.0 may send.
         tracebacks: (offset, traceback) for the dead letters of messages in ``dead``.
         mode: A ``Mode``; it needs ``cause``. With receipts, the request names the ``holder``, and ``attempts`` has an
             entry for each message.
@@ -433,7 +433,7 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``delayed`` counts the topic's timers in the partition's Paxos group, which other partitions may share.
 
     ``unsettled`` has half-open ranges of offsets, and ``more`` says that others follow. ``postponed`` is a part
-    of ``retrying``, and ``due`` of ``postponed``. ``has_workers_state`` is None from a node before 0.11.0.
+    of ``retrying``, and ``due`` of ``postponed``.
     """
 
     TYPE: ClassVar[int] = 185
@@ -541,7 +541,7 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
 
     ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are the suspects: their previous
     worker died. A worker reports each of them as ``begun`` before it starts it. ``crashes`` describes those
-    that were running then. It is None from a node that does not count crashes.
+    that were running then.
     ``settled`` lists messages of this worker that a request with ``SettleMessages.holder`` has released.
 
     Messages without a key, and those in ``unordered``, are leased one by one: they may run at the same time as other

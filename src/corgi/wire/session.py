@@ -10,10 +10,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import msgspec
-
 from corgi.base.cluster.command import Buffer
-from corgi.base.errors import BY_CODE, OVERLOADED, TOPIC_FULL, CorgiError
+from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.ports import Message
@@ -22,7 +20,6 @@ from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.messages import (
-    FULL_TOPICS_VERSION,
     NATIVE_VERSION,
     NATIVE_VERSION_MIN,
     Credit,
@@ -33,11 +30,10 @@ from corgi.wire.messages import (
     WireMessage,
 )
 from corgi.wire.outbox import Outbox
-from corgi.wire.spool_messages import SpoolReply
 
 MESSAGE_CHARACTERS_MAX = 1000  # limit on error messages, which may quote client input
 OUTDATED_CLIENT = (  # the remedy is in the message, because hints are not sent
-    "this SDK, command or gateway is from a release before 0.9.0, which the node does not serve; "
+    "this SDK, command or gateway is from a release before 0.11.0, which the node does not serve; "
     "upgrade it to the release of the cluster"
 )
 _VERSIONS_REFUSED = re.compile(r"this node \w+ versions \d+ to (\d{1,9}), the other side \d+ to \d+")
@@ -123,8 +119,6 @@ class ServerSession:
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         """Queue the response to request ``correlation``, or a push if it is 0."""
-        if self.version < FULL_TOPICS_VERSION:
-            response = _with_known_errors(response)
         size = 0
         for buffer in payload:
             size += len(buffer)
@@ -150,14 +144,3 @@ class ServerSession:
         self.version = version
         reply = HelloReply(version, self._cluster, self._node, FRAME_BYTES_MAX, self._software, self.incarnation)
         self.outbox.put(encode_frame(HelloReply.TYPE, reply, frame.correlation, 0))
-
-
-def _with_known_errors(response: Message) -> Message:
-    """Replace "topic-full" with "overloaded"."""
-    # Until level 11: a client of release 0.9.0 or 0.10.0 would take that error for final.
-    if isinstance(response, SpoolReply):
-        results = [(OVERLOADED if error == TOPIC_FULL else error, *rest) for error, *rest in response.results]
-        return msgspec.structs.replace(response, results=tuple(results))
-    if getattr(response, "error", 0) == TOPIC_FULL:
-        return msgspec.structs.replace(response, error=OVERLOADED)  # type: ignore[type-var]
-    return response

@@ -19,11 +19,9 @@ SESSION_MS = 2_000
 class ConsumerFixture:
     """A cluster with the topic "t". ``home`` is the Paxos group that stores the consumer group."""
 
-    def __init__(self, *, newest_level: bool = False, nodes: int = 3) -> None:
+    def __init__(self, *, nodes: int = 3) -> None:
         self.cluster = Cluster(nodes, groups=4)
         self.cluster.run(0.5)
-        if newest_level:
-            self.cluster.raise_level()
         self.home = kept_in(GROUP, 4)
         self.topic = self.cluster.create_topic("t", PARTITIONS, run_s=0.5)
         self.cluster.elect_leaders()

@@ -30,12 +30,11 @@ def code(error: int) -> str:
 class ManyGroups(Cluster):
     """``topic`` is "t", which has a partition in each Paxos group."""
 
-    def __init__(self, nodes: int = 1, *, newest_level: bool = True) -> None:
+    def __init__(self, nodes: int = 1) -> None:
         super().__init__(nodes, groups=PAXOS_GROUPS)
         self.client: Any = Connection()
         self.run(0.5)
-        if newest_level:
-            self.raise_level()
+        self.raise_level()
         self.topic = self.create_topic("t", PAXOS_GROUPS, run_s=0.5)
         self.elect_leaders()
 

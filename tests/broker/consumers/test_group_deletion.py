@@ -66,7 +66,7 @@ def test_share_group_with_a_member_and_no_progress_keeps_its_filter() -> None:
 
 
 def test_transfer_that_timed_out_leaves_no_cursor() -> None:
-    world = ConsumerFixture(newest_level=True)
+    world = ConsumerFixture()
     cluster, one = world.cluster, Member(world, "one")
     coordinator = cluster.leader(world.home)
     assert code(world.call(coordinator, g.DeleteGroup(GROUP))) == "not-leader", "this starts the coordinator's term"
@@ -85,7 +85,7 @@ def test_transfer_that_timed_out_leaves_no_cursor() -> None:
 
 
 def test_member_that_joins_and_leaves_during_the_query_leaves_no_cursor() -> None:
-    world = ConsumerFixture(newest_level=True)
+    world = ConsumerFixture()
     cluster, one = world.cluster, Member(world, "one")
     coordinator = cluster.leader(world.home)
     assert code(world.call(coordinator, g.DeleteGroup(GROUP))) == "not-leader", "this starts the coordinator's term"

@@ -43,7 +43,7 @@ def term_of(world: ConsumerFixture, node: NodeId | None = None) -> Term:
 
 
 def test_transfers_of_a_deposed_coordinator_are_refused() -> None:
-    world = ConsumerFixture(newest_level=True)
+    world = ConsumerFixture()
     one = Member(world, "one")
     late_transfers(world, one)
     assert set(world.owners().values()) == {("one", 1)}
@@ -51,7 +51,7 @@ def test_transfers_of_a_deposed_coordinator_are_refused() -> None:
 
 
 def test_late_transfer_never_gives_a_unit_to_two_members() -> None:
-    world = ConsumerFixture(newest_level=True)
+    world = ConsumerFixture()
     one, three = Member(world, "one"), Member(world, "three")
     late_transfers(world, one)
     one.busy = True
@@ -65,7 +65,7 @@ def test_late_transfer_never_gives_a_unit_to_two_members() -> None:
 
 
 def test_refused_coordinator_does_not_disturb_its_successor() -> None:
-    world = ConsumerFixture(newest_level=True)
+    world = ConsumerFixture()
     one = Member(world, "one")
     late_transfers(world, one)
     successor = term_of(world)
@@ -77,7 +77,7 @@ def test_refused_coordinator_does_not_disturb_its_successor() -> None:
 @pytest.mark.parametrize("lost_ballots", [1, 4])
 def test_coordinator_overtakes_the_terms_of_lost_ballots(lost_ballots: int) -> None:
     """The only node loses the end of the coordinating Paxos group's log, but the other groups keep its terms."""
-    world = ConsumerFixture(newest_level=True, nodes=1)
+    world = ConsumerFixture(nodes=1)
     cluster, node = world.cluster, world.any()
     kept = len(cluster.wals[node].durable)
 
@@ -102,7 +102,7 @@ def test_coordinator_overtakes_the_terms_of_lost_ballots(lost_ballots: int) -> N
 
 def test_reset_takes_effect_after_the_loss_of_earlier_resets_records() -> None:
     """The coordinating Paxos group uses its offsets again, but the other groups keep the numbers of the lost resets."""
-    world = ConsumerFixture(newest_level=True, nodes=1)
+    world = ConsumerFixture(nodes=1)
     cluster, node = world.cluster, world.any()
 
     def reset(offset: int) -> list[int]:

@@ -21,7 +21,7 @@ from memory_snapshots import node_with_snapshots
 
 pytestmark = pytest.mark.long
 
-BATCH = encode_batch([(b"k", b"v", (), 0)])
+BATCH = encode_batch([(None, b"v", (), 0)])
 NAME = b"n" * TIMER_NAME_BYTES_MAX
 LAST = 2  # the partition that SDKs name when they cancel by name
 OVER = BY_CODE["timer-over"].number
@@ -120,17 +120,17 @@ def test_publish_that_the_activation_overtakes_is_retried(upgraded, monkeypatch,
 
 def test_timer_without_its_key_is_refused_after_the_activation(monkeypatch):
     world = NamedTimers()
-    world.raise_level()
     monkeypatch.setattr(timer_names, "keyed_name", lambda name, _: name)
-    assert world.request(world.publication(0), BATCH).error == BY_CODE["unsettled"].number
+    keyed = encode_batch([(b"k", b"", (), 0)])  # as long as BATCH
+    assert world.request(world.publication(0), keyed).error == BY_CODE["unsettled"].number
 
 
 def test_both_kinds_survive_the_activation_and_a_restart_from_a_snapshot(monkeypatch):
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
-    monkeypatch.setattr(levels, "PARTITION_TIMER_NAMES", levels.NEWEST)
-    world = NamedTimers()
-    assert world.publish(0).timer == world.by_name
-    world.raise_level()
+    with monkeypatch.context() as patch:
+        patch.setattr(levels, "PARTITION_TIMER_NAMES", levels.NEWEST + 1)
+        world = NamedTimers()
+        assert world.publish(0).timer == world.by_name
     assert not world.publish(1).duplicate
     for node in world.nodes.values():
         node.storage.snapshots.demand(0)

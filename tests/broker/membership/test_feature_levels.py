@@ -18,6 +18,12 @@ PREVIOUS = Level(levels.NEWEST - 1)
 OLD_RELEASE = levels.PEER_VERSIONS[PREVIOUS]
 
 
+@pytest.fixture(autouse=True)
+def served_below_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave levels to rise to, also while this release has opened none."""
+    monkeypatch.setattr(levels, "SERVED", Level(PREVIOUS - 1))
+
+
 def noted(cluster: Cluster) -> list[int]:
     return [cluster.nodes[node].membership.levels.noted if node in cluster.nodes else 0 for node in cluster.members]
 

@@ -1,13 +1,18 @@
 """Which node may refuse a request because of the feature level that its handler declares."""
 
+from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
+import pytest
 from queue_cluster import TOPIC, QueueCluster
 
 from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.base.jobs.declarations import Declaration
 from corgi.base.jobs.queue_controls import ControlChange, OwnLimitsChange
+from corgi.broker.access.declarations import DeclaredMethod, Feature
+from corgi.broker.node import handlers
 from corgi.wire.declaration_messages import Declare
 from corgi.wire.messages import DeleteTopic
 from corgi.wire.queue_messages import LimitKey
@@ -16,6 +21,20 @@ FOR_THE_LEADER = [
     Declare(TOPIC, 0, "app", Declaration(bytes(16), ControlChange(), None)),
     LimitKey(TOPIC, 0, "app", OwnLimitsChange(b"key", 2)),
 ]
+
+
+@pytest.fixture(autouse=True)
+def newest_feature(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Declare both requests as features of the newest level, and let the level before it be served."""
+    monkeypatch.setattr(levels, "SERVED", levels.NEWEST - 1)
+    feature, declared_methods = Feature(levels.NEWEST, "this test"), handlers.declared_methods
+
+    def with_feature(owner: object) -> Iterator[DeclaredMethod]:
+        for method in declared_methods(owner):
+            is_new = method.declaration.request in (Declare, LimitKey)
+            yield method._replace(declaration=replace(method.declaration, feature=feature)) if is_new else method
+
+    monkeypatch.setattr(handlers, "declared_methods", with_feature)
 
 
 def code_of(reply: Any) -> str:

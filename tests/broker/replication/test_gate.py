@@ -1,4 +1,4 @@
-"""A cluster serves only from level 9 on, and rises to it by itself. The simulator checks each value that is applied."""
+"""A cluster serves only from ``levels.SERVED`` on, and rises to it. The simulator checks each applied value."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from memory_cluster import event
 from virtual_cluster import VirtualCluster
 from waiting import eventually
 
-OLD_LEVELS = [1, 4, 8]
+OLD_LEVELS = [1, 4, 10]
 
 
 def node_of(cluster, number):
@@ -115,7 +115,7 @@ def test_missing_member_is_awaited_until_it_is_named_as_gone(old_cluster):
     async def operate():
         await asyncio.sleep(30.0)
         assert [computer.level for computer in cluster.nodes.computers.values()] == [4] * 3, "each can still go back"
-        assert "feature level 9" in unready_reasons(node_of(cluster, 1))[0]
+        assert f"feature level {levels.SERVED}" in unready_reasons(node_of(cluster, 1))[0]
         async with corgi.connect(cluster.servers, request_timeout=2) as mq:
             with pytest.raises(corgi.CorgiError, match="corgi cluster level --raise --gone") as refused:
                 await mq.topics.create("orders")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from corgi.base import errors, levels
 from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.limits import CLOCK_HOLD_S, RISE_AFTER_S
+from corgi.base.limits import CLOCK_HOLD_S
 from corgi.base.records import encode_batch
 from corgi.core.state.commands import encode_partition_open
 from corgi.core.state.outcomes import Outcome
@@ -17,12 +17,11 @@ WEEK_MS, YEAR_MS = 7 * DAY_MS, 365 * DAY_MS
 HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
 
-def cluster_of(nodes: int, level: int = levels.SERVED) -> Cluster:
-    """Start a cluster that serves, and raise it to the newest feature level if ``level`` is that."""
-    rise_after_s = RISE_AFTER_S if level == levels.SERVED else 0.0
-    cluster = Cluster(nodes, groups=1, wrong_ms={NodeId(n): 0 for n in range(1, nodes + 1)}, rise_after_s=rise_after_s)
+def cluster_of(nodes: int) -> Cluster:
+    """Start a cluster at the newest feature level."""
+    cluster = Cluster(nodes, groups=1, wrong_ms={NodeId(n): 0 for n in range(1, nodes + 1)}, rise_after_s=0.0)
     cluster.run(2.0, 0.01)
-    assert {node.groups[GROUP].level for node in cluster.nodes.values()} == {level}
+    assert {node.groups[GROUP].level for node in cluster.nodes.values()} == {levels.NEWEST}
     body = encode_partition_open(TOPIC, [0], 1, {"retention_ms": str(WEEK_MS)})
     assert submit(cluster, CommandKind.PARTITION_OPEN, body).error == errors.OK
     return cluster

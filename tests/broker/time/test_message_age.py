@@ -15,19 +15,16 @@ from clock_world import (
     set_clock,
 )
 
-from corgi.base import levels
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize("level", [levels.SERVED, levels.NEWEST])]
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("wrong_ms", [YEAR_MS, -YEAR_MS])
 @pytest.mark.parametrize("seconds", [0.01, 2.0])
-def test_brief_leader_clock_jump_moves_no_time_and_deletes_nothing(
-    level: int, nodes: int, wrong_ms: int, seconds: float
-) -> None:
-    cluster = cluster_of(nodes, level)
+def test_brief_leader_clock_jump_moves_no_time_and_deletes_nothing(nodes: int, wrong_ms: int, seconds: float) -> None:
+    cluster = cluster_of(nodes)
     for _ in range(3):
         put(cluster)
     leader = cluster.leader()
@@ -43,9 +40,9 @@ def test_brief_leader_clock_jump_moves_no_time_and_deletes_nothing(
     assert ahead_ms(cluster) <= CLOCK_SKEW_MS_MAX
 
 
-def test_cluster_wide_clock_step_is_accepted_after_the_hold_time(level: int) -> None:
+def test_cluster_wide_clock_step_is_accepted_after_the_hold_time() -> None:
     """The clocks of nodes that share a machine jump together."""
-    cluster = cluster_of(3, level)
+    cluster = cluster_of(3)
     put(cluster)
     for node in cluster.members:
         set_clock(cluster, node, YEAR_MS)
@@ -58,8 +55,8 @@ def test_cluster_wide_clock_step_is_accepted_after_the_hold_time(level: int) -> 
 
 
 @pytest.mark.parametrize("starts", [1, 2])
-def test_wrong_clock_at_single_node_start_deletes_nothing_at_first(level: int, starts: int) -> None:
-    cluster = cluster_of(1, level)
+def test_wrong_clock_at_single_node_start_deletes_nothing_at_first(starts: int) -> None:
+    cluster = cluster_of(1)
     put(cluster)
     (node,) = cluster.members
     cluster.wrong_ms = {node: YEAR_MS}
@@ -74,8 +71,8 @@ def test_wrong_clock_at_single_node_start_deletes_nothing_at_first(level: int, s
     assert held(cluster) == {(2, 2)}, "as far as any node knows, that much time has passed"
 
 
-def test_future_timestamp_does_not_extend_retention(level: int) -> None:
-    cluster = cluster_of(3, level)
+def test_future_timestamp_does_not_extend_retention() -> None:
+    cluster = cluster_of(3)
     put(cluster, ahead_ms=100 * YEAR_MS)
     put(cluster)
     pass_time(cluster, 0.6 * WEEK_MS / 1000)
@@ -88,9 +85,9 @@ def test_future_timestamp_does_not_extend_retention(level: int) -> None:
     assert held(cluster) == {(3, 3)}
 
 
-def test_messages_written_during_the_hold_time_do_not_age_by_the_step(level: int) -> None:
+def test_messages_written_during_the_hold_time_do_not_age_by_the_step() -> None:
     """A laptop wakes up after eight days, and its log contains a message with a future timestamp."""
-    cluster = cluster_of(1, level)
+    cluster = cluster_of(1)
     put(cluster, ahead_ms=100 * YEAR_MS)
     cluster.run(3.0)
     (node,) = cluster.members

@@ -9,7 +9,6 @@ import pytest
 from clock_world import DAY_MS, HOUR_MS, YEAR_MS, ahead_ms, cluster_of, pass_time, put, set_clock
 
 import corgi
-from corgi.base import levels
 from corgi.base.ids import NodeId
 from corgi.base.limits import CLOCK_HOLD_S
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
@@ -146,9 +145,8 @@ def test_step_of_a_majority_moves_the_date_at_once_and_is_confirmed_later(nodes)
     assert clock_warnings(replies(cluster)) == []
 
 
-@pytest.mark.parametrize("level", [levels.SERVED, levels.NEWEST])
-def test_nodes_without_a_date_store_messages_and_name_the_clocks(level):
-    cluster = cluster_of(3, level)
+def test_nodes_without_a_date_store_messages_and_name_the_clocks():
+    cluster = cluster_of(3)
     for node in cluster.members:
         cluster.kill(node)
     cluster.wrong_ms[2] = -DAY_MS
@@ -204,7 +202,7 @@ def test_only_the_timekeeper_reads_the_wall_clock():
 
 
 def test_leader_without_a_date_does_not_move_log_time() -> None:
-    cluster = cluster_of(3, levels.NEWEST)
+    cluster = cluster_of(3)
     for node in cluster.members:
         cluster.kill(node)
     cluster.wrong_ms[NodeId(1)] = YEAR_MS
@@ -220,7 +218,7 @@ def test_leader_without_a_date_does_not_move_log_time() -> None:
 
 
 def test_started_node_ignores_its_own_clock_while_a_reading_has_no_upper_bound() -> None:
-    cluster = cluster_of(3, levels.NEWEST)
+    cluster = cluster_of(3)
     for node in cluster.members:
         cluster.kill(node)
     cluster.wrong_ms[NodeId(3)] = 7_000

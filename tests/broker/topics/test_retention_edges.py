@@ -80,9 +80,8 @@ def test_start_stays_in_a_leading_gap(level: levels.Level, queues: str) -> None:
     assert (one.start_after(3), one.start_after(4)) == (0, 7)
 
 
-@pytest.mark.parametrize("level", [levels.SERVED, levels.NEWEST])
-def test_start_stops_before_an_offset_in_a_gap(level: levels.Level) -> None:
-    one = Partition(level, mirror="following")
+def test_start_stops_before_an_offset_in_a_gap() -> None:
+    one = Partition(mirror="following")
     one.promote(one.batch(OLD, 0), one.batch(OLD, 1), one.batch(NOW, 6), committed=2)
     assert one.start_after(3) == 2
 

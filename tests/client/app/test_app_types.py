@@ -15,7 +15,6 @@ from app_support import app_of, working
 from pydantic.json_schema import SkipJsonSchema
 
 import corgi
-from corgi.base import levels
 from corgi.base.jobs.declarations import ARGUMENT_TYPE
 from corgi.client.app import newer_jobs
 from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
@@ -249,11 +248,8 @@ async def test_removed_field_is_ignored_like_that_of_a_foreign_client(virtual_cl
 
 
 @long
-@pytest.mark.parametrize("has_level", [True, False])
-async def test_job_without_a_new_worker_becomes_a_dead_letter(virtual_cluster, monkeypatch, has_level):
+async def test_job_without_a_new_worker_becomes_a_dead_letter(virtual_cluster, monkeypatch):
     monkeypatch.setattr(newer_jobs, "WAIT_S_MAX", 130)
-    if not has_level:
-        monkeypatch.setattr(levels, "DECLARATIONS", levels.NEWEST + 1)
     (old, _), (_, book) = release(virtual_cluster, Old), release(virtual_cluster, New)
     async with working(old):
         job, began = await book.submit(INSURED), virtual_cluster.now

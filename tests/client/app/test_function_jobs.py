@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 from app_support import Order, app_of, until_state, working
-from msgspec.structs import replace
 
 import corgi
 from corgi.broker.queues.flows import sleeps
@@ -250,8 +249,7 @@ async def test_listing_by_key_does_not_examine_the_other_waiting_jobs(virtual_cl
         assert set(examined) == {0, 7}
 
 
-@pytest.mark.parametrize("knows_among", [True, False], ids=["today", "node of 0.10.0"])
-async def test_page_of_unfinished_jobs_takes_a_request_for_each_state(virtual_cluster, monkeypatch, knows_among):
+async def test_page_of_unfinished_jobs_takes_a_request_for_each_state(virtual_cluster, monkeypatch):
     app, book = bookings(virtual_cluster, partitions=1)
     async with working(app):
         jobs = [await book.submit(Order("waiting", 1), key=f"k{number}") for number in range(40)]
@@ -261,7 +259,7 @@ async def test_page_of_unfinished_jobs_takes_a_request_for_each_state(virtual_cl
 
         def counted(lists, consumers, message):
             requests.append(message)
-            return page(lists, consumers, message if knows_among else replace(message, among=()))
+            return page(lists, consumers, message)
 
         monkeypatch.setattr(job_lists.JobLists, "_page", counted)
         listed = await book.jobs(limit=30)

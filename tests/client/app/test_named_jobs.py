@@ -6,7 +6,6 @@ import pytest
 from app_support import app_of, until_state, working
 
 import corgi
-from corgi.base import levels
 from corgi.broker.queues.flows import names as name_service
 from corgi.broker.queues.flows.records import is_head_key
 from corgi.client.results import names
@@ -135,13 +134,11 @@ async def test_name_lasts_as_long_as_its_job_and_the_result(virtual_cluster):
         assert len([value for value in heads.values() if value]) == 2
 
 
-async def test_refused_names_store_nothing(virtual_cluster, monkeypatch):
+async def test_refused_names_store_nothing(virtual_cluster):
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("jobs", kind="tasks")
         for options in ({"name": ""}, {"name": 7}, {"name": "x" * 191}, {"name": "n", "debounce": "1s"}):
             assert (await error_of(mq.submit("jobs", b"", **options))).code == "invalid-argument"
-        monkeypatch.setattr(levels, "JOB_NAMES", levels.NEWEST + 1)
-        assert (await error_of(mq.submit("jobs", b"", name="n"))).code == "unsupported-version"
         assert len(await mq.topics.list()) == 3
         assert not await stored(mq, "jobs")
 

@@ -9,7 +9,6 @@ from app_support import app_of, until_state, working
 from msgspec.structs import replace
 
 import corgi
-from corgi.base import levels
 from corgi.base.jobs.flows import Entry, EntryKind, Parent
 from corgi.base.records import encode_batch
 from corgi.broker.queues.flows import records
@@ -97,16 +96,11 @@ async def test_calls_of_slow_children_seldom_linger(virtual_cluster, requests):
     assert 1 <= len([one for one in requests if isinstance(one, f.UpdateFlows) and one.wait_ms]) <= 5
 
 
-@pytest.mark.parametrize("obstacle", ["level 10", "last attempt"])
-async def test_flow_that_cannot_linger_is_suspended(virtual_cluster, requests, monkeypatch, obstacle):
-    if obstacle == "level 10":
-        monkeypatch.setattr(levels, "FLOW_DECISIONS", levels.NEWEST + 1)
-    shop = Shop(virtual_cluster, **({} if obstacle == "level 10" else {"attempts": 1}))
+async def test_last_attempt_does_not_linger(virtual_cluster, requests):
+    shop = Shop(virtual_cluster, attempts=1)
     async with working(shop.app):
         assert await asyncio.gather(*map(shop.total, range(5))) == list(range(5))
     assert not any(one.wait_ms for one in requests if isinstance(one, f.UpdateFlows))
-    if obstacle == "level 10":
-        assert not any(one.parents for one in requests if isinstance(one, f.SubmitChildren))
 
 
 async def stored_heads(mq, topic):

@@ -6,7 +6,7 @@ import pytest
 from app_support import app_of, until_state, working
 
 import corgi
-from corgi.base import levels
+from corgi.broker.delays.scheduler import Scheduler, scheduled_batch
 
 pytestmark = pytest.mark.long
 
@@ -51,7 +51,7 @@ async def test_only_topics_with_results_give_ids(virtual_cluster):
 
 async def test_flow_from_before_the_upgrade_keeps_its_journal(virtual_cluster, monkeypatch):
     app, started, ended = app_of(virtual_cluster), asyncio.Queue(), asyncio.Queue()
-    monkeypatch.setattr(levels, "SCHEDULED_TOKENS", levels.NEWEST + 1)
+    monkeypatch.setattr(Scheduler, "_batch", lambda _, group, one, at_ms: scheduled_batch(one.name, one.batch, at_ms))
 
     async def note(job_id: str) -> None:
         started.put_nowait(job_id)

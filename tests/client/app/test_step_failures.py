@@ -8,7 +8,6 @@ import pytest
 from app_support import app_of, steps_of, until_state, working
 
 import corgi
-from corgi.base import levels
 from corgi.base.jobs import flows
 from corgi.client.flows.replay import journal_updates
 from results_support import failure_of
@@ -43,10 +42,7 @@ async def retry(app, function):
     await (await app.client()).dead_letters(function.topic, group="workers").retry()
 
 
-@pytest.mark.parametrize("is_level_active", [True, False])
-async def test_caught_failure_is_raised_in_every_replay(virtual_cluster, monkeypatch, is_level_active):
-    if not is_level_active:
-        monkeypatch.setattr(levels, "FLOW_DECISIONS", levels.NEWEST + 1)
+async def test_caught_failure_is_raised_in_every_replay(virtual_cluster):
     app, bank, starts = app_of(virtual_cluster), Bank(Declined(51)), []
 
     @app.job(attempts=1)
@@ -62,7 +58,7 @@ async def test_caught_failure_is_raised_in_every_replay(virtual_cluster, monkeyp
     job = await book.submit()
     async with working(app):
         assert await job.result() == "declined with 51: 51"
-    assert (bank.effects, len(starts)) == (["declined"], 1 + is_level_active)
+    assert (bank.effects, len(starts)) == (["declined"], 2)
 
 
 async def test_reading_what_a_replay_lacks_takes_no_other_path(virtual_cluster):

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.base.topics.partitioners import partition_of
 from corgi.broker.topics import administration
+from corgi.core.state.partitions.compaction import note_unchecked
 
 pytestmark = pytest.mark.long
 
@@ -188,13 +188,18 @@ async def test_key_of_another_partitioner_stays_deleted(mq, name):
     assert {await outcome(mq, name, key) for key in KEYS} == {None}
 
 
-async def test_value_whose_tombstone_an_earlier_release_may_have_dropped_is_ambiguous(mq, name, monkeypatch):
-    monkeypatch.setattr(levels, "CHECKED_TOMBSTONES", levels.NEWEST + 1)
+async def test_value_whose_tombstone_an_earlier_release_may_have_dropped_is_ambiguous(
+    virtual_cluster, mq, name, monkeypatch
+):
+    [node] = [computer.process.node for computer in virtual_cluster.nodes.computers.values()]
+    node.services.compaction.find_shadowed = None  # earlier releases did not check
     await mq.topics.create(name, kind="table", partitions=2, **QUICK_COMPACTION)
     await mq.publish_many(name, [(key, b"old") for key in KEYS])
     await grow_like_an_earlier_release(mq, name, monkeypatch)
     await mq.publish_many(name, [(key, None) for key in KEYS])
     assert not await compact(mq, name)
+    for group in node.groups:
+        note_unchecked(group.machine)  # as the upgrade does
     assert {await outcome(mq, name, key) for key in KEYS} == {None, "ambiguous-key"}
 
 

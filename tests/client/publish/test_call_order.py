@@ -7,7 +7,6 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.client.publish.gathering import Gatherer
 from corgi.wire.dedup_messages import PublishEach, PublishOnce
@@ -217,18 +216,6 @@ async def test_held_message_times_out_while_its_topic_is_unknown(virtual_cluster
         await asyncio.sleep(3)
     assert [(type(error), error.in_doubt) for error in errors] == [(CorgiError, False)] * 2
     assert await values(mq) == []
-
-
-async def test_backlog_of_a_key_outlasts_a_rise_of_the_feature_level(virtual_cluster, mq, monkeypatch):
-    await create(mq)
-    calls = []
-    for level in (levels.NEWEST + 1, levels.NEWEST):
-        monkeypatch.setattr(levels, "GATHERED_ENTRIES", level)
-        for _ in range(2):
-            calls.append(asyncio.create_task(mq.publish("t", str(len(calls)), key="k", dedup_id=str(len(calls)))))
-        await asyncio.sleep(0)
-    await asyncio.gather(*calls)
-    assert await values(mq) == [0, 1, 2, 3]
 
 
 @pytest.mark.known_issue("held-message-outlasts-its-timeout")

@@ -230,14 +230,6 @@ async def test_shared_commands_free_expired_ids(virtual_cluster, mq):
     assert sum(len(group.machine.dedup_ids) for group in node.groups) == 500
 
 
-async def test_nodes_of_an_earlier_level_get_single_requests(virtual_cluster, mq, sent, monkeypatch):
-    await mq.topics.create("t")
-    monkeypatch.setattr(levels, "GATHERED_ENTRIES", levels.NEWEST + 1)
-    await publish_all(mq, range(MANY))
-    await publish_later(mq, range(MANY))
-    assert (sent[PublishOnce], sent[PublishEach], sent[PublishLater], sent[PublishEachLater]) == (MANY, 0, MANY, 0)
-
-
 @pytest.mark.parametrize("after_s", [0.0002, 0.001, 0.003, 0.01])
 async def test_failover_keeps_order_and_stores_once(virtual_cluster, mq, after_s):
     await mq.topics.create("t")

@@ -1,4 +1,4 @@
-"""From feature level 11, a ``timer_id`` applies to one key."""
+"""A ``timer_id`` applies to one key."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ import pytest
 import corgi
 from corgi.base import levels
 from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
-from corgi.broker.delays import requests
+from corgi.broker.delays import requests, timer_names
 
 pytestmark = pytest.mark.long
 
@@ -33,6 +33,7 @@ async def earlier_timer(mq, monkeypatch):
     await create(mq)
     with monkeypatch.context() as patch:
         patch.setattr(levels, "KEYED_TIMER_NAMES", levels.NEWEST + 1)
+        patch.setattr(timer_names, "keyed_name", lambda name, _: name)
         timer = await publish(mq, "a")
         assert (await publish(mq, "b")).duplicate
     return timer

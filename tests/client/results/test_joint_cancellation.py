@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from corgi import CorgiError
-from corgi.base import levels
 from corgi.broker.queues.endings import Endings
 from corgi.client.results.job import SubmittedJob
 from corgi.client.transport.requests import ask_for, route_of
@@ -64,13 +63,6 @@ async def test_concurrent_cancellations_share_a_command(virtual_cluster, mq, com
     assert len(commands) <= 3
     assert await states_of(jobs[10:]) == ["cancelled"] * (MANY - 10)
     assert await run_all(mq) == list(range(10))
-
-
-async def test_earlier_level_cancels_each_job_by_itself(virtual_cluster, mq, commands, monkeypatch):
-    jobs = await submitted(mq)
-    monkeypatch.setattr(levels, "GATHERED_ENTRIES", levels.NEWEST + 1)
-    assert all(await cancel_all(jobs))
-    assert commands == [1] * MANY
 
 
 async def test_each_caller_gets_its_own_answer(virtual_cluster, mq):

@@ -44,6 +44,7 @@ _RESERVED_PREFIXES = (*_CAUSE_OF_ACTION, *_CAUSE_OF_NAME)
 
 def decode_request(request: S) -> S:
     """Return a request that has no ``cause`` in today's form."""
+    # Until level 12: the SDK of 0.11.0 sends no cause when it settles the dead letters that it has redriven.
     fields: Any = request
     action, _, client_name = fields.worker.partition(":")
     if action == _ACTIONS[Cause.PURGE] and _could_be_purge(fields):

@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
@@ -165,9 +164,6 @@ class GroupChanges:
             if not (has_set or has_cursors) and found is not None and found.settings.queues:
                 # Starting both kinds of consumer would admit both, so the group's other topics decide.
                 has_set = bool(settling) or name in found.settings.named_groups
-                # Until level 11: the other kind is not refused, and must not miss the reset.
-                if self._host.groups[numbers[topic, partition]].level < levels.SEPARATE_CONSUMERS:
-                    has_set = has_cursors = True
             if has_set:
                 sets.append((topic, partition, offset))
             if has_cursors or not has_set:

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
@@ -193,7 +192,7 @@ class Owners:
         """
         topics = {one.topic: one for one in map(self._topics.get, wanted) if one is not None and one.settings.queues}
         numbers = {one.group_of(partition) for one in topics.values() for partition in range(one.partitions)}
-        asked = {one: name for one in sorted(numbers) if self._host.groups[one].level >= levels.SEPARATE_CONSUMERS}
+        asked = dict.fromkeys(sorted(numbers), name)
         if not asked:
             return None
         sets = [one for one in (await self._fence.query(SETTLED, asked, QUERY_S)).all() if one.topic in topics]

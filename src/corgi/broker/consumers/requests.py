@@ -41,7 +41,7 @@ from corgi.broker.consumers.queries import (
 from corgi.broker.consumers.resets import GroupResets
 from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Terms
-from corgi.broker.consumers.waiting import may_query_waiting, waiting_query
+from corgi.broker.consumers.waiting import waiting_query
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
@@ -137,7 +137,7 @@ class GroupRequests(Service):
         self, client: ClientSession, message: g.DescribeGroup, places: GroupProgress, settled: tuple[g.SettledInfo, ...]
     ) -> tuple[g.SettledInfo, ...]:
         asked = {number: message.group for number, rows in places.sets.rows.items() if any(row.left for row in rows)}
-        if not (asked and may_query_waiting(self._host)):
+        if not asked:
             return settled
         results = await self._queries.query(client, self._waiting, asked, timeout_s(message.timeout_ms), current=False)
         results.check()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from corgi.base import levels
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.queries import STARTED, started_in
 from corgi.broker.service.host import ServiceHost
@@ -35,9 +34,8 @@ class StartedGroups(Service):
         first = self._host.groups[topic.group_of(0)]
         if first.is_serving:
             return started_in(first, number)
-        if self._host.meta.level >= levels.STARTED_GROUPS:
-            self._wanted[number] = first.id
-            self.wake()
+        self._wanted[number] = first.id
+        self.wake()
         return self._reported.get(number, ())
 
     def next_deadline(self) -> float | None:

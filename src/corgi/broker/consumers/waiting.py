@@ -7,7 +7,6 @@ from functools import partial
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -28,10 +27,6 @@ class WaitingIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def waiting_query(host: ServiceHost) -> QueryKind[str, WaitingIn]:
     """Return the kind of query, which takes a consumer group's name."""
     return QueryKind(QUERY_NUMBER, str, WaitingIn, partial(_rows, host))
-
-
-def may_query_waiting(host: ServiceHost) -> bool:
-    return host.meta.level >= levels.WAITING_JOBS
 
 
 def _rows(host: ServiceHost, group: PaxosGroup, name: str) -> Iterator[WaitingIn | None]:

@@ -20,7 +20,7 @@ from corgi.base.jobs import job_results
 from corgi.base.jobs.origin_headers import DEBOUNCED_SINCE
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays.deduplication import DUPLICATE, PUBLISHED
 from corgi.broker.delays.requests import check_repeatable
@@ -62,12 +62,7 @@ class Debouncing(Service):
         self._read = read
         self._last_turns: dict[bytes, Future[None]] = {}  # by the key of the timer
 
-    @handles(
-        SubmitDebounced,
-        permission=on_topic(Operation.WRITE),
-        feature=Feature(levels.DEBOUNCED_JOBS, "debounce"),
-        messaging=True,
-    )
+    @handles(SubmitDebounced, permission=on_topic(Operation.WRITE), messaging=True)
     async def submit(
         self, client: ClientSession, message: SubmitDebounced, payload: memoryview
     ) -> SubmitDebouncedReply:

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.cluster.command import Buffer, CommandKind, encode_data
@@ -111,8 +110,6 @@ class Deduplication(Service):
         self, client: ClientSession, message: PublishEach, payload: memoryview
     ) -> Awaitable[PublishEachReply]:
         """Raises CorgiError if the request is refused before anything is proposed."""
-        if self._host.meta.level < levels.GATHERED_ENTRIES:
-            raise levels.not_active("gathered publishes", levels.GATHERED_ENTRIES)
         route = self._router.to_publish(message.topic, message.partition)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         entries, append = self._merged(route, message, payload)

@@ -10,7 +10,6 @@ from itertools import islice
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
@@ -106,8 +105,7 @@ class DelayRequests(Service):
         due_ms = self._checked_due_ms(place, message, payload)
         if place.check_size is not None and not self._knows_timer(place.group, message.id):
             check_capacity(place, payload)
-        # Until level 11: only the SDK of the previous release sets ``after``.
-        batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, message.after)
+        batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms)
 
         def applied(error: int, detail: str) -> None:  # a hot path, so only a failure starts a coroutine
             if error:
@@ -123,8 +121,6 @@ class DelayRequests(Service):
         self, client: ClientSession, message: PublishEachLater, payload: memoryview
     ) -> Awaitable[PublishEachReply]:
         """Start timers with one batch. Raises CorgiError if the request is refused before anything is proposed."""
-        if self._host.meta.level < levels.GATHERED_ENTRIES:
-            raise levels.not_active("gathered publishes", levels.GATHERED_ENTRIES)
         place = self._router.to_publish(message.topic, message.partition)
         check_repeatable(self._host, place.group, message.repeat_until_ms)
         now_ms = self._host.wall_ms()

@@ -20,7 +20,6 @@ from collections.abc import Collection, Iterator
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
@@ -57,9 +56,7 @@ class ScheduleMoves:
         name = ScheduleName(new.topic, new.name)
         copies = await self.read(name, deadline)
         generation = 1 + max([one.generation for one in copies.values()], default=0)
-        if self._host.groups[group].level < levels.DECLARATIONS:  # Until level 11: no origin is stored
-            new = replace(new, origin=Origin.UNKNOWN)
-        elif new.origin is Origin.UNKNOWN and not copies:
+        if new.origin is Origin.UNKNOWN and not copies:
             new = replace(new, origin=Origin.APP)
         new = replace(self._continued(new, copies.values()), generation=generation, phase=Phase.PENDING)
         await self._write(group, new, deadline)

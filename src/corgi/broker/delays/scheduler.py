@@ -10,7 +10,6 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple, Protocol
 
-from corgi.base import levels
 from corgi.base.auth.directory import Owner
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import DISK_FULL, CorgiError
@@ -181,7 +180,7 @@ class Scheduler(Service):
     def _batch(self, group: PaxosGroup, schedule: Schedule, time_ms: int) -> bytes:
         """Return the message of one run. In a topic with results it has a token, like a submitted job."""
         log = group.machine.partitions[schedule.topic, schedule.partition]
-        if log.settings.results_group and group.level >= levels.SCHEDULED_TOKENS:  # Until level 11: it has none.
+        if log.settings.results_group:
             token = derived_token(self._host.random.getrandbits(128).to_bytes(16))  # which hides the generator's state
             batch = scheduled_batch(schedule.name, schedule.batch, time_ms, [(job_results.TOKEN, token)])
             if len(batch) <= log.batch_bytes_max:  # a stored schedule may have left no space for it

@@ -6,7 +6,6 @@ is active, so a replica that has applied the level knows them all.
 
 from __future__ import annotations
 
-from corgi.base import levels
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
@@ -33,17 +32,14 @@ class TimerNames:
         """Return the key under which a batch is stored with this name. Raises CorgiError."""
         if without_key(id_ := named_timer_id(topic, name)) != id_:
             raise CorgiError("invalid-argument", "the name of a timer must be UTF-8 text")
-        level = self._host.groups[home].level
-        if level >= levels.KEYED_TIMER_NAMES:  # Until level 11: a name applies to all keys of a partition.
-            name = keyed_name(name, message_key(batch))
-        return new_key(topic, partition, name, level)
+        return new_key(topic, partition, keyed_name(name, message_key(batch)), self._host.groups[home].level)
 
     def candidate(self, home: GroupId, key: bytes) -> NamedTimer | None:
         """Return the pending timer that may be the ``earlier`` one for a new key. Raises "not-leader"."""
         if (plain := plain_key(key)) == key:
             return None
         group = self._host.groups[home]
-        if not group.is_serving or group.machine.level < levels.KEYED_TIMER_NAMES:
+        if not group.is_serving or group.is_gated:
             raise CorgiError("not-leader", "another node leads the partition")
         return next(iter(name_holders(group.machine.timers.by_id, plain)), None)
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from corgi.base import levels
 from corgi.base.ids import NodeId
 from corgi.broker.kafka.api import AnyCall, Renewal
 from corgi.broker.topics.metadata import META_GROUP
@@ -25,7 +24,7 @@ _UNNAMED = (None, Renewal.UNKNOWN)
 
 
 def leader_for(call: AnyCall) -> NodeId | None:
-    """Return the node for this client, or None if no node could serve all its partitions.
+    """Return the node for this client, or None if no node with its listener is alive.
 
     The client asks any node, and must get the same answer, or its concurrent requests could overtake each other. So
     the choice is a hash of its address and ID. A node's death or return moves only that node's clients.
@@ -35,8 +34,6 @@ def leader_for(call: AnyCall) -> NodeId | None:
     if not context.has_majority(META_GROUP, alive):
         return context.lead(META_GROUP, alive).leader
     nodes = alive.intersection(context.brokers(call.session.listener))
-    if context.level < levels.RELAYED_READS:  # Until level 11: a node reads only what it hosts.
-        nodes = nodes.intersection(*[context.order(group.id) for group in context.node.groups])
     client = f"{call.host} {call.client_id}"
     return max(nodes, key=lambda node: blake2b(f"{node} {client}".encode()).digest(), default=None)
 
@@ -44,8 +41,3 @@ def leader_for(call: AnyCall) -> NodeId | None:
 def may_have_one_leader(call: AnyCall) -> bool:
     """Return whether a request may be from such a client. Its Metadata request went over another connection."""
     return call.version <= _NEWEST_VERSIONS[call.api.name] and call.session.renewal in _UNNAMED
-
-
-def is_relayed(call: AnyCall) -> bool:
-    """Return whether this node passes on the request's partitions that it does not host, instead of refusing them."""
-    return may_have_one_leader(call) and call.context.level >= levels.RELAYED_READS

@@ -17,7 +17,6 @@ import msgspec
 from corgi.base.auth.access import Operation
 from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset
-from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
@@ -29,7 +28,7 @@ from corgi.broker.key_index.scattered import Hosted, Table, tombstones_kept_sinc
 from corgi.broker.key_index.service import TICK_S, KeyIndexes
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.delivering import DeliveryService
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
@@ -232,7 +231,7 @@ class KeyLookups(Service):
         offsets = {place.partition: place.last.offset for place in places}
         without = [hosted for hosted in (lookup.home, *lookup.others) if hosted.log.partition not in offsets]
         now_ms, groups = self._host.wall_ms(), self._host.groups
-        times_ms = [tombstones_kept_since_ms(log, now_ms, _level_of(groups[group])) for group, log in without]
+        times_ms = [tombstones_kept_since_ms(log, now_ms, groups[group]) for group, log in without]
         since_ms = max(times_ms, default=-1)
         reply = LookUpKeyReply(OK, has_places=True, missing=tuple(table.missing.items()), tombstones_since_ms=since_ms)
         seen = lookup.message.seen
@@ -418,8 +417,3 @@ class KeyLookups(Service):
         while self._deadlines and self._deadlines[0].until <= now + TICK_S:
             if (task := heappop(self._deadlines).lookup.task) is not None:
                 task.wake()
-
-
-def _level_of(group: PaxosGroup) -> Level:
-    """Return a group's feature level, or the lowest one while this node does not know it."""
-    return group.machine.level if group.is_serving else Level(1)

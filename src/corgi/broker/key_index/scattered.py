@@ -10,13 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.base.levels import Level
 from corgi.base.topics.partitioners import PARTITIONERS
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.core.state.metadata.topics import Topic
 from corgi.core.state.partitions.index import PartitionLog
 
@@ -95,8 +93,8 @@ class Table:
         return was_placed
 
 
-def tombstones_kept_since_ms(log: PartitionLog, now_ms: int, level: Level) -> int:
+def tombstones_kept_since_ms(log: PartitionLog, now_ms: int, group: PaxosGroup) -> int:
     """Return the time before which compaction may have dropped tombstones that other partitions need, or -1."""
-    is_checked = level >= levels.CHECKED_TOMBSTONES  # Until level 11: no pass checks.
-    was_unchecked = log.cleaned.was_unchecked if is_checked else log.cleaned.to > 0
+    is_recorded = group.is_serving and not group.is_gated  # rising to the served level sets ``was_unchecked``
+    was_unchecked = log.cleaned.was_unchecked if is_recorded else log.cleaned.to > 0
     return max(now_ms - log.settings.delete_retention_ms, 0) if was_unchecked else -1

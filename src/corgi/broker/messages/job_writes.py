@@ -8,7 +8,6 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.auth.directory import Owner
 from corgi.base.cluster.command import CommandKind
@@ -69,8 +68,6 @@ class JobWrites(Service):
         for name in filter(None, {job_state.group_of(item) for entry in entries for item in entry.items}):
             if not permits(client, "WriteJobState", Operation.READ, Kind.GROUP, name):
                 raise CorgiError("permission-denied", f"Read on the consumer group {name!r} is required")
-        if any(_has_key_limits(item) for entry in entries for item in entry.items):  # Until level 11: a refusal.
-            self._host.require_level(self._host.groups[group].level, levels.KEY_LIMITS, "limits of single keys")
         batches = [self._timer_batch(self._host.groups[group], entry) for entry in entries]
         if any(batches):
             self._router.to_publish(*message.partitions[0])
@@ -90,7 +87,7 @@ class JobWrites(Service):
         topic, now_ms = TopicId(entry.topic), self._host.wall_ms()
         records: dict[bytes, RecordFields] = {}
         for timer in [item for item in entry.items if isinstance(item, CopiedTimer)]:
-            self._check_id(group, timer)
+            self._check_id(timer)
             id_ = new_key(topic, entry.partition, timer.id, group.level) if timer.named else timer.id
             if timer.named and not is_topic_key(id_):
                 records.update({key: (key, None, (), now_ms) for key in _earlier_keys(group, id_)})
@@ -102,12 +99,10 @@ class JobWrites(Service):
                 records[id_] = timer_record(id_, timer.due_ms, topic, entry.partition, timer.batch, now_ms)
         return encode_batch(list(records.values())) if records else b""
 
-    def _check_id(self, group: PaxosGroup, timer: CopiedTimer) -> None:
+    def _check_id(self, timer: CopiedTimer) -> None:
         name = timer_name(without_key(named_timer_id(0, timer.id))) or b""
         if len(name) > TIMER_NAME_BYTES_MAX if timer.named else is_named(timer.id):
             raise CorgiError("invalid-argument", "a timer has an invalid id")
-        if timer.named and len(timer.id) > TIMER_NAME_BYTES_MAX:  # Until level 11: a shorter one is a valid name.
-            self._host.require_level(group.level, levels.KEYED_TIMER_NAMES, "long names of timers with keys")
 
     def _stored(self, client: ClientSession, entry: JobEntry, length: int) -> JobEntry:
         topic = TopicId(entry.topic)
@@ -129,10 +124,6 @@ class JobWrites(Service):
         owner = same_name or self._owners.owner_for(client, topic) or Owner("", 0)
         subject = item.subject if same_name else owner.subject
         return replace(item, owner=owner.user, owner_version=owner.version, subject=subject)
-
-
-def _has_key_limits(item: Item) -> bool:
-    return isinstance(item, GroupControls) and item.controls is not None and bool(item.controls.key_limits)
 
 
 def _earlier_keys(group: PaxosGroup, key: bytes) -> list[bytes]:

@@ -11,13 +11,12 @@ from itertools import islice
 
 import msgspec
 
-from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.jobs.queue_controls import NO_CONTROLS, Controls, check_change, with_own_limits
 from corgi.base.jobs.settlements import Cause
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Hold, Order, purging
@@ -111,13 +110,7 @@ class Management(Service):
                 await self._revocations.revoke(consumers, None)
             return q.ControlQueuesReply(OK)
 
-    # Until level 11: the feature is declared.
-    @handles(
-        q.LimitKey,
-        permission=consumes,
-        feature=Feature(levels.KEY_LIMITS, "limits of single keys"),
-        audit=rules.audit_key_limit,
-    )
+    @handles(q.LimitKey, permission=consumes, audit=rules.audit_key_limit)
     async def limit_key(self, client: ClientSession, message: q.LimitKey) -> q.LimitKeyReply:
         """Like ``control``, for the limits of one key."""
         async with self._led.leading(message.topic, message.partition) as part:

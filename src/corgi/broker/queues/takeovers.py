@@ -17,14 +17,13 @@ from dataclasses import dataclass
 from math import inf
 from typing import Protocol, cast
 
-from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.jobs.declarations import Cron, Declaration, Declared, Takeover
 from corgi.base.jobs.queue_controls import LIMITS
 from corgi.base.ports import ClientSession
-from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, detail
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues.leading import Leading
@@ -63,7 +62,7 @@ class _Queue:
     Attributes:
         awaited_until: A worker of the declaration in force has sent its request, and counts as attached until then.
         vacant_since: When this leader first found no worker of the declaration in force.
-        is_disturbed: A worker without a declaration has attached. One of 0.10.0 first adds what its own code declares.
+        is_disturbed: A worker without a declaration has attached.
     """
 
     part: Partition
@@ -97,8 +96,7 @@ class Takeovers(Service):
         led.when_ticked.append(self._tick)
         led.when_ended.append(self._ended)
 
-    # Until level 11: the feature is declared, here and in ``require_level`` below.
-    @handles(Declare, permission=consumes, feature=Feature(levels.DECLARATIONS, "declarations"))
+    @handles(Declare, permission=consumes)
     async def declare(self, client: ClientSession, message: Declare) -> DeclareReply:
         """Reply once the declaration is in force everywhere, or at once if it has to wait for other workers to stop."""
         async with self._led.leading(message.topic, message.partition) as part:
@@ -178,8 +176,6 @@ class Takeovers(Service):
 
     async def _take_over(self, queue: _Queue, client: ClientSession, declaration: Declaration) -> None:
         part, topic, declared = queue.part, self._topic_of(queue.part), self._declared(queue)
-        for group in {topic.group_of(partition) for partition in range(topic.partitions)}:
-            self._host.require_level(self._host.groups[group].level, levels.DECLARATIONS, "declarations")
         number = declared.number + 1
         record = Settlement(takeover=Takeover(number, declaration, topic.partitions))
         queue.is_busy, queue.is_disturbed, queue.vacant_since = True, False, inf
@@ -242,8 +238,7 @@ class Takeovers(Service):
         if self._check_at:
             for queue in [queue for queue, at in self._check_at.items() if now >= at][:CHECKS_AT_ONCE]:
                 self._check_at[queue] = now + RETRY_S
-                # Until level 11: the workers are attached, and their declarations wait.
-                if not queue.is_busy and self._host.groups[queue.part.group].level >= levels.DECLARATIONS:
+                if not queue.is_busy:
                     self._host.driver.spawn(self._check(queue, now))
 
     async def _check(self, queue: _Queue, now: float) -> None:

@@ -34,7 +34,7 @@ QUERY_TIMEOUT_S = 2.0
 
 
 class TopicFullError(CorgiError):
-    """The refusal of a full topic. Older clients receive "overloaded", which they retry (``wire/session``)."""
+    """The refusal of a full topic."""
 
     def __init__(self, size: TopicSize) -> None:
         super().__init__(

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from corgi.base import levels
 from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.paxos_groups.context import NodeContext
@@ -71,8 +70,9 @@ class Ticks:
         return group.replica.leading and (self._idle_s(group, now) < TICK_S or self._is_pending(group.machine))
 
     def _needs_sweep(self, group: Group) -> bool:
-        if not group.replica.leading or (machine := group.machine).level < levels.SWEEPING_TICKS:
+        if not group.replica.leading or group.is_gated:
             return False
+        machine = group.machine
         return machine.dedup_ids.needs_sweep(self._elapsed_ms(group.id), partial(has_ended, machine))
 
     def _tick(self, group: Group, now: float, body: bytes = b"") -> None:

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Elapsed, Offset, Slot, TopicId
@@ -222,8 +222,7 @@ class Compaction(Service):
         if work is None:
             return None
         found = _Pass(group, log, work, host.options.compaction_keys_bytes_max)
-        is_checked = machine.level >= levels.CHECKED_TOMBSTONES  # Until level 11: other nodes cannot answer.
-        if work.horizon and log.topic >= FIRST_USER_TOPIC and is_checked and self.find_shadowed is not None:
+        if work.horizon and log.topic >= FIRST_USER_TOPIC and self.find_shadowed is not None:
             topic = host.meta.topics.by_id.get(log.topic)
             if topic is None:
                 return None

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from functools import partial
 
+from corgi.base import levels
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.ports import ClientSession
@@ -151,7 +152,7 @@ class MetadataQueries(Service):
         """Notify the watchers of the changes in this event loop iteration."""
         if self._host.options is not self._options:
             self._check_nodes()
-        if self._host.meta.level != self._level:  # running workers need the feature level to postpone a job
+        if self._host.meta.level != self._level:  # running clients choose their features by the level
             self._level = self._host.meta.level
             if self._watchers:
                 self._names[SYSTEM_TOPIC_NAMES[META]] = None
@@ -215,7 +216,7 @@ class MetadataQueries(Service):
                 node.meta.nodes.view.version,
                 node.options.cluster_incarnation,
                 node.wall_ms(),
-                node.meta.level,
+                node.meta.level if node.meta.level >= levels.SERVED else 0,
             ),
         )
 

@@ -13,12 +13,10 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
-from corgi.base.jobs.trace_records import NOTED_ENDINGS
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import consumes, on_topic
@@ -173,10 +171,7 @@ class Traces(Service):
     async def record(self, client: ClientSession, request: t.RecordTrace) -> t.RecordTraceReply:
         group = self._router.to_write(request.topic, request.partition).group
         key = CursorKey(request.group, request.topic, request.partition, request.slice)
-        failures = request.failures
-        if self._host.groups[group].level < levels.NOTED_ENDINGS:
-            failures = tuple([one for one in failures if one.outcome not in NOTED_ENDINGS])
-        note = TraceNote(request.id, request.by, failures, request.commit)
+        note = TraceNote(request.id, request.by, request.failures, request.commit)
         body = encode_append(CHECKPOINTS, int(group), encode_note(key, note, self._host.wall_ms()))
         patience_s = timeout_s(request.timeout_ms)
         await write(self._host, group, CommandKind.DATA, body, timeout_s=patience_s, fence=Unfenced.REQUEST)

@@ -92,18 +92,10 @@ class Changes:
         owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
         all_edits = (*owners, *edits, *self._kept_lockouts(edits))  # ``owners`` fail if one was just removed
         change = Change(all_edits, keep_admin=self._needs_admin())
-        if any(edit.action == "confirm-tokens" for edit in edits):
-            self._check_confirmable(level)
         change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         self._check_administrator(change, level)
         written = self._submit(caller, change, list(map(entry_of, audited)), timeout_s)
         return self._host.driver.start(self._complete(caller, edits, written))
-
-    def _check_confirmable(self, level: levels.Level) -> None:
-        """A restored cluster may begin at the level of its backup, but all its nodes know unconfirmed tokens."""
-        if not any(token.unconfirmed for token in self._authority.directory.tokens.values()):
-            # Until level 11: an older replica would not apply the confirmation.
-            self._host.require_level(level, levels.CONFIRMED_TOKENS, "confirming tokens")
 
     def _replaces_password(self, edit: Edit) -> bool:
         """Return whether an edit is a change of password. Kafka's clients may also add one for another mechanism."""
@@ -230,8 +222,7 @@ class Changes:
     def age_passwords(self, now: float) -> None:
         """Submit an empty change if an old password lacks its expiry or has reached it. Every replica applies that."""
         meta, expiries = self._host.groups[META_GROUP], self._authority.policy.old_passwords
-        # Until level 11: old passwords have no expiry, so the level is checked.
-        if now < self._ages_at or not meta.replica.leading or meta.level < levels.EXPIRING_PASSWORDS:
+        if now < self._ages_at or not meta.replica.leading:
             return
         self._ages_at = now + AGING_RETRY_S
         now_ms = self._host.timekeeper.bounds_ms()[0]

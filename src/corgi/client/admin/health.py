@@ -95,8 +95,9 @@ def survey(
     noted = min((row["noted"] for row in level["nodes"]), default=levels.FIRST)
     if level["level"] == levels.FIRST < noted:  # a new cluster, or a node with a new disk that has applied nothing yet
         problems.append(Finding("starting", f"the cluster is starting: feature level {noted} is being activated"))
-    elif level["level"] < levels.SERVED < level["known"] - 1:  # Until level 11: 0.9.0 and 0.10.0 serve at any level
-        problems.append(Finding("starting", levels.not_served().message))
+    elif level["level"] < levels.SERVED <= level["known"]:
+        refusal = levels.not_served() if level["awaited"] else levels.outdated_cluster(level["level"])
+        problems.append(Finding("starting", refusal.message))
     problems += [
         Finding(
             "replicas-diverged",

@@ -327,13 +327,13 @@ class Jobs:
     async def _among(
         self, route: TopicRoute, partition: int, group: str, state: JobState, offsets: Sequence[Offset]
     ) -> builtins.list[s.JobInfo]:
-        """Describe those of these ascending jobs that have the state. A node of 0.10.0 also lists others."""
+        """Describe those of these ascending jobs that have the state."""
         infos: builtins.list[s.JobInfo] = []
         while offsets:
             among = tuple(offsets[:FOUND_MAX])
             request = s.ListJobs(route.topic, partition, group, state, among[0], len(among), among=among)
             reply = await ask_for(self._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
-            infos += [info for info in reply.jobs if info.offset in among]
+            infos += reply.jobs
             offsets = offsets[len(among) if reply.resume < 0 else bisect_left(offsets, reply.resume) :]
         return infos
 

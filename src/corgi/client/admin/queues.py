@@ -279,8 +279,7 @@ class Queues:
             The group's controls after the change.
 
         Raises:
-            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed. With `key`,
-                "unsupported-version" below feature level 11.
+            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
         """
         name = as_bytes(key, "key")
         change = change_of(limits) if name is None else own_change_of(name, limits)

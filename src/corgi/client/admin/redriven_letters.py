@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Sequence
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs import dead_letters as letters
+from corgi.base.jobs.settlements import Cause
 from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute
@@ -112,5 +113,5 @@ class RedrivenLetters:
     async def settle(self, chunk: Sequence[Message[bytes]]) -> None:
         if chunk:
             partition, done = chunk[0].partition, tuple([Offset(letter.offset) for letter in chunk])
-            request = SettleMessages(self.route.topic, partition, self._group, done)
+            request = SettleMessages(self.route.topic, partition, self._group, done, cause=Cause.CONSUMER)
             await ask_for(self._shell, request, SettleMessagesReply, group=self.route.groups[partition])

@@ -649,11 +649,6 @@ async def read_previews(topics: Topics, topic: str | TopicDescription, places: S
     return await topics._read(topic, places, value_bytes_max=PAGE_BYTES // max(len(places), 1))
 
 
-def feature_level(topics: Topics) -> int:
-    """Return the highest feature level that a node has reported to this client."""
-    return topics._shell.core.routing.level
-
-
 def _target(topic: TopicDescription, partition: int) -> FetchTarget:
     if between(partition, "partition", 0, OFFSET_MAX) >= len(topic.partitions):
         text = f"{topic.name} has partitions 0 to {len(topic.partitions) - 1}, not {partition}"

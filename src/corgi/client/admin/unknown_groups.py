@@ -47,7 +47,7 @@ async def check_group(
     if group in route.info.settings.named_groups:
         return
     first = await _count(shell, route, group, partition)
-    if first is None or first.has_workers_state is not False:
+    if first is None or first.has_workers_state:
         return
     others = [_count(shell, route, group, number) for number in range(route.partitions) if number != partition]
     replies = [first, *filter(None, await asyncio.gather(*others))]

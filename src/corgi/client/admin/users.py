@@ -527,11 +527,6 @@ async def whoami(shell: Shell) -> Identity:
     )
 
 
-def has_login(users: Users) -> bool:
-    """Return whether the client has logged in, so that its rights may be limited."""
-    return users._shell.core.credentials.are_used
-
-
 async def may_connect_again(users: Users) -> bool:
     """Return whether a further client of the same user would use up no quota of connections."""
     return not await may_have_connection_quota(users._shell)

@@ -111,25 +111,16 @@ async def override(mq: Corgi, declarations: Sequence[FunctionQueue]) -> None:
 
 async def prepare_worker(mq: Corgi, declarations: Sequence[FunctionQueue]) -> dict[str, DeclareReply]:
     """Create the topics, declare the functions, and warn of what stays different. Return the replies by topic."""
-    by_topic: dict[str, DeclareReply] = {}
     topics = {topic.name: topic for topic in await mq.topics.list()}
     found = [one for declared in declarations for one in _topic_differences(mq, declared, topics)]
     await resolve_all([one for one in found if one.state == "missing"])
-    try:
-        replies = await _each(partial(declare, mq), declarations)
-    except CorgiError as error:
-        if error.code != "unsupported-version":
-            raise
-        # Until level 11: the cluster cannot tell who has set a value, so a worker only adds what is missing.
-        found = await differences_of(mq, declarations)
-        added = [one for one in found if one.state == "missing"]
-    else:
-        by_topic = {declared.topic: reply for declared, reply in zip(declarations, replies, strict=True)}
-        differing = [declared for declared in declarations if by_topic[declared.topic].differs]
-        found = [one for one in found if one.state != "missing"]
-        found += await _setting_differences(mq, differing, by_topic, reads_all=True)
-        missing = [one for one in found if (one.subject, one.state) == ("schedule", "missing")]
-        added = [one for one in missing if not by_topic[one.topic].may_schedule]  # this raises, with the remedy
+    replies = await _each(partial(declare, mq), declarations)
+    by_topic = {declared.topic: reply for declared, reply in zip(declarations, replies, strict=True)}
+    differing = [declared for declared in declarations if by_topic[declared.topic].differs]
+    found = [one for one in found if one.state != "missing"]
+    found += await _setting_differences(mq, differing, by_topic, reads_all=True)
+    missing = [one for one in found if (one.subject, one.state) == ("schedule", "missing")]
+    added = [one for one in missing if not by_topic[one.topic].may_schedule]  # this raises, with the remedy
     await resolve_all(added)
     for one in [one for one in found if one not in added]:
         _warn_of(one)

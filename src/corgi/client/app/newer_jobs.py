@@ -26,7 +26,6 @@ WAIT_S_MAX = 86_400.0  # from a job's timestamp
 DELAY_S_MIN, DELAY_S_MAX = 1.0, 60.0  # of one postponement, which is a quarter of the job's age
 ANSWER_S = 2 * DELAY_S_MAX  # for which the leader's answer counts as current
 WARNING_INTERVAL_S = 60.0
-_NOTHING_DECLARED = DeclareReply(OK)
 
 
 class NewerJobs:
@@ -37,7 +36,7 @@ class NewerJobs:
         self._function = function
         self._own = function._signature.type.hash
         self._understood: set[bytes | None] = {None, self._own}
-        self._declared = _NOTHING_DECLARED
+        self._declared = DeclareReply(OK)
         self._answered_at = self._warned_at = -inf
         self._asking: asyncio.Task[None] | None = None
 
@@ -79,8 +78,6 @@ class NewerJobs:
         try:
             self.learn(await declare(self._mq, self._function._declaration))
         except CorgiError as error:
-            if error.code == "unsupported-version":  # Until level 11: no type is declared.
-                self.learn(_NOTHING_DECLARED)
             logger.debug("the types of %s were not read: %s", self._function.topic, error)
         finally:
             self._asking = None

@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.jobs.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED, FailedAttempt, error_text
@@ -65,8 +64,7 @@ class FailureReporter:
 
     def ended(self, message: Message[Any], outcome: int, text: str) -> None:
         """Report one of the ``NOTED_ENDINGS``."""
-        if self._shell.core.routing.level >= levels.NOTED_ENDINGS:  # an earlier node would refuse the whole batch
-            self._add(message, 0, text, None, outcome)
+        self._add(message, 0, text, None, outcome)
 
     def _add(self, message: Message[Any], attempt: int, error: str, retry_in_s: float | None, outcome: int) -> None:
         now = self._shell.loop.time()

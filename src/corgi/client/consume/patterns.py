@@ -65,6 +65,7 @@ class TopicSelection:
         A node may answer from an old state, so a selected topic is given up only once its deletion is confirmed.
         """
         listing = await ask_for(self._shell, Metadata(None), MetadataReply)
+        self._shell.core.routing.check_level(listing.level)
         topics = {info.name: info for info in listing.topics if not info.error}
         if absent := tuple([name for name in self.routes if name not in topics]):
             for info in (await ask_for(self._shell, Metadata(absent, confirm=True), MetadataReply)).topics:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 
+from corgi.base import levels
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_NUMBER, CorgiError, error_from_number, reworded
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, NodeId
@@ -434,7 +435,9 @@ class Client:
         by_name = {info.name: info for info in answer.topics}
         for name in names:
             route = self.routing.topics.get(name)
-            if route is None:
+            if self.routing.is_cluster_outdated:
+                self._topic_missing(name, levels.outdated_cluster(self.routing.level))
+            elif route is None:
                 number = by_name[name].error if name in by_name else 0
                 error = error_from_number(number) if number in BY_NUMBER else CorgiError("unknown-topic")
                 missing = CorgiError(error.code, f"the topic {name!r}: {error.message}")

@@ -12,6 +12,7 @@ from typing import Protocol
 from weakref import WeakSet
 from zlib import crc32
 
+from corgi.base import levels
 from corgi.base.cluster.incarnation import history_id, same_history
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError, reworded
 from corgi.base.ids import NodeId, TopicId
@@ -143,6 +144,17 @@ class Routing:
         for route in list(self.topics.values()):
             self._drop_topic(route)
 
+    @property
+    def is_cluster_outdated(self) -> bool:
+        """Whether nodes of the previous release serve at a feature level that this client does not support."""
+        return levels.FIRST < self.level < levels.SERVED
+
+    def check_level(self, level: int) -> None:
+        """Note a level that a node has reported. Raises CorgiError "unsupported-version" for an outdated cluster."""
+        self.level = max(self.level, level)
+        if self.is_cluster_outdated:
+            raise levels.outdated_cluster(self.level)
+
     def learn(self, reply: MetadataReply) -> list[str]:
         """Apply a metadata response. Return the names of new or changed topics."""
         self.cluster = reply.cluster
@@ -160,8 +172,11 @@ class Routing:
         """Apply one topic's metadata. Return True if the topic is new, changed or deleted.
 
         Any error other than "unknown-topic" leaves the cached entry unchanged. A topic that is not open is being
-        created or expanded: some of its partitions reject requests briefly, and the others work.
+        created or expanded: some of its partitions reject requests briefly, and the others work. An outdated cluster
+        gets no routes, so that every use of a topic looks it up and is refused.
         """
+        if self.is_cluster_outdated:
+            return False
         known = self.topics.get(info.name)
         if info.error:
             if known is None or info.error != UNKNOWN_TOPIC:

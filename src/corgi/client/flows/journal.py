@@ -33,13 +33,13 @@ class Journal:
         life: How often the flow has continued as new. ``own_token`` stands for it in this life.
         saga: The number of its latest saga. ``actions`` has the ACTION entries of all.
         new_paths: The PATCH entries that have chosen the new path.
-        run: As in ``FlowState``, like ``forgiven`` and ``format``.
+        run: As in ``FlowState``, like ``forgiven``.
         has_threads: Whether a suspension has overlooked a thread of the function.
     """
 
     def __init__(self, token: bytes) -> None:
         self.token = token
-        self.run = self.forgiven = self.format = 0
+        self.run = self.forgiven = 0
         self.has_threads = False
         self.restart(0, 0)
 

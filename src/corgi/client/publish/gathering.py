@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
 
-from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.jobs.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.records import Header
@@ -214,9 +213,8 @@ class Gatherer:
         return some
 
     def _can_share(self, item: Item) -> bool:
-        is_served = self.shell.core.routing.level >= levels.GATHERED_ENTRIES  # Until level 11: nodes may not know it
         is_named = isinstance(item.request, PublishOnce) and item.request.timer_name
-        return is_served and not is_named and item.fits(1, len(item.batch))
+        return not is_named and item.fits(1, len(item.batch))
 
     def _gather(
         self, item: Item, turn: Turn | None, call: WriteCall | None, timeout_s: float

@@ -323,7 +323,7 @@ class Broker:
             is_state = exchange.endswith(".pidbox") or (job and is_reply and not is_task)  # remote control, or a result
             marks = [FOLLOW_UP] if is_state else lifecycle.follow_up_headers(job, topic).items()
             return topic, lambda timeout_s: jobs.creating(
-                partial(self._store, mq, topic, message, [*headers, *marks], timeout_s, job, **given), create
+                partial(self._store, mq, topic, message, [*headers, *marks], timeout_s, **given), create
             )
 
         found = [destination(self.cluster.queue(one), partial(self.create_queue, mq, one), **options) for one in queues]
@@ -340,12 +340,11 @@ class Broker:
         return found
 
     async def _store(
-        self, mq: Corgi, topic: str, message: Envelope, headers: list[Header], timeout_s: float | None, job: str,
-        **options: Any,
-    ) -> None:  # fmt: skip
+        self, mq: Corgi, topic: str, message: Envelope, headers: list[Header], timeout_s: float | None, **options: Any
+    ) -> None:
         publish: Callable[..., Awaitable[object]] = partial(mq.publish, timeout=timeout_s)
         if timeout_s is not None and is_delayed(options):
-            publish = partial(publish_delayed, mq, timeout_s=timeout_s, in_task=bool(job))
+            publish = partial(publish_delayed, mq, timeout_s=timeout_s)
         try:
             await publish(topic, message.body, headers=headers, **options)
         except CorgiError as error:

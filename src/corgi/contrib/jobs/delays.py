@@ -20,15 +20,12 @@ from contextlib import suppress
 from typing import Any
 
 from corgi import Corgi, CorgiError
-from corgi._internal import feature_level, has_login, milliseconds, same_timer, was_sent
-from corgi.base import levels
+from corgi._internal import milliseconds, same_timer, was_sent
 from corgi.base.errors import write_error
-from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 from corgi.base.jobs.origin_headers import SEND_ID, SEND_ID_CHARACTERS
 from corgi.base.limits import CLOCK_STEP_MS, REPEAT_S
 
 SEARCHED_S_MAX = 365 * 86_400
-DEDUP_FOR_S = 3600
 PAUSE_S = 0.2  # between rounds
 
 
@@ -38,9 +35,7 @@ def is_delayed(options: Mapping[str, Any]) -> bool:
     return has_time and options.get("dedup_id") is None
 
 
-async def publish_delayed(
-    mq: Corgi, topic: str, body: bytes, *, timeout_s: float, in_task: bool, **options: Any
-) -> None:
+async def publish_delayed(mq: Corgi, topic: str, body: bytes, *, timeout_s: float, **options: Any) -> None:
     """Publish a delayed task, and keep trying until the timeout.
 
     Args:
@@ -48,13 +43,12 @@ async def publish_delayed(
         topic: The queue.
         body: The task.
         timeout_s: The limit of the whole call.
-        in_task: Whether a running task is the sender. It repeats the timer even if it may not search the queue.
         **options: Those of `Corgi.publish`.
 
     Raises:
         CorgiError: As `Corgi.publish` does.
     """
-    send = _DelayedSend(mq, topic, body, options, timeout_s, in_task=in_task)
+    send = _DelayedSend(mq, topic, body, options, timeout_s)
     with same_timer():
         try:
             await send.attempt(timeout_s)
@@ -67,34 +61,20 @@ async def publish_delayed(
 class _DelayedSend:
     """The attempts to store one delayed task."""
 
-    def __init__(
-        self, mq: Corgi, topic: str, body: bytes, options: dict[str, Any], timeout_s: float, *, in_task: bool
-    ) -> None:
+    def __init__(self, mq: Corgi, topic: str, body: bytes, options: dict[str, Any], timeout_s: float) -> None:
         self._mq = mq
         self._topic = topic
         self._body = body
-        self._in_task = in_task
         self._marker = SEND_ID, secrets.token_hex(SEND_ID_CHARACTERS // 2).encode()
         given = options.get("headers") or ()
         headers = given.items() if isinstance(given, Mapping) else given
         self._options: dict[str, Any] = options | {"headers": [*headers, self._marker]}
-        self._dedup: dict[str, Any] = {}
-        # Until level 11: a node may refuse a publisher's search, so a task for another queue has a deduplication ID.
-        is_searchable = feature_level(mq.topics) >= levels.SEARCHED_SENDS
-        if not is_searchable and (FOLLOWS, FOLLOWS_ELSEWHERE) in headers and has_login(mq.users):
-            self._dedup = {"dedup_id": self._marker[1].decode(), "dedup_for": DEDUP_FOR_S}
         self._now = asyncio.get_running_loop().time
         self._started_at = self._now()
         self._deadline = self._started_at + timeout_s
 
     async def attempt(self, timeout_s: float) -> None:
-        try:
-            await self._mq.publish(self._topic, self._body, timeout=timeout_s, **self._options | self._dedup)
-        except CorgiError as error:
-            if error.code != "too-many-dedup-ids" or not self._dedup:
-                raise
-            self._dedup = {}  # other applications have filled the table, which must not fail the task
-            await self.attempt(timeout_s)
+        await self._mq.publish(self._topic, self._body, timeout=timeout_s, **self._options)
 
     async def resolve(self, doubt: CorgiError) -> None:
         """Return once the task is stored. At the timeout, raise `doubt`, the error of the first attempt."""
@@ -126,12 +106,4 @@ class _DelayedSend:
         except CorgiError as error:
             if error.code != "permission-denied":
                 raise
-        return await self._is_found_as_publisher(since_s)
-
-    async def _is_found_as_publisher(self, since_s: float) -> bool:
-        try:
-            return await was_sent(self._mq.topics, self._topic, self._marker[1], since_s)
-        except CorgiError as error:
-            if error.code == "permission-denied" and self._in_task:  # Until level 11: the node may be an older one
-                return False
-            raise
+        return await was_sent(self._mq.topics, self._topic, self._marker[1], since_s)

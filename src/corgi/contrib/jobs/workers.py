@@ -144,8 +144,7 @@ async def _store_task(connection: Connection, topic: str, body: bytes, options: 
 
 async def _publish(mq: Corgi, topic: str, body: bytes, *, timeout: Any, **options: Any) -> None:
     if is_delayed(options) and timeout is not None:
-        in_task = current_task.get() is not None
-        await publish_delayed(mq, topic, body, timeout_s=seconds(timeout, "timeout"), in_task=in_task, **options)
+        await publish_delayed(mq, topic, body, timeout_s=seconds(timeout, "timeout"), **options)
     else:
         await mq.publish(topic, body, timeout=timeout, **options)
 

@@ -75,4 +75,4 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
 }  # fmt: skip
 # Versions 2 to 4 added message types; each later one adds a feature level. An unknown type closes the link.
 PEER_VERSION = PEER_VERSIONS[NEWEST]
-PEER_VERSION_MIN = 11  # that of release 0.9.0
+PEER_VERSION_MIN = 13  # that of release 0.11.0

@@ -11,6 +11,7 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.jobs.settlements import Cause
 from corgi.client.corgi import Corgi, connect
 from corgi.client.transport.requests import ask_for
 from corgi.lab.bench.histogram import Histogram
@@ -86,7 +87,9 @@ async def _settle(mq: Corgi, topic: str, offsets: Sequence[int]) -> None:
 
     async def some() -> None:
         for offset in remaining:
-            request = SettleMessages(TopicId(described.id), 0, GROUP, (Offset(offset),), worker="bench-worker")
+            request = SettleMessages(
+                TopicId(described.id), 0, GROUP, (Offset(offset),), worker="bench-worker", cause=Cause.CONSUMER
+            )
             await ask_for(mq._shell, request, SettleMessagesReply, group=described.partitions[0].group)
 
     await asyncio.gather(*[some() for _ in range(SETTLED_AT_ONCE)])

@@ -45,7 +45,7 @@ class Resize:
         except CorgiError as error:
             if is_rolling and error.code == "unsupported-version":
                 what = f"a restarted pod could not link to the others: {error.message}"
-                hint = "upgrade to 0.9.0 first, or delete the StatefulSet, which keeps the volumes, and upgrade again"
+                hint = "upgrade to 0.11.0 first, or delete the StatefulSet, which keeps the volumes, and upgrade again"
                 raise CorgiError(error.code, what, hint=hint) from None
             is_refused = has_certificate and error.code == "authentication-failed"
             if not is_refused and not await self._has_surplus_pods():

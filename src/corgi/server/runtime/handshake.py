@@ -57,8 +57,20 @@ def outdated_node(node: int | None) -> CorgiError:
     """Return the error about a peer of an unsupported release. Both nodes log its message, so that has the remedy."""
     return CorgiError(
         "unsupported-version",
-        f"node {node} runs a release before 0.9.0, which cannot link to 0.11.0 or later; stop all nodes "
-        "and start them with the new release, or first roll the cluster to 0.9.0 and run: corgi cluster level --raise",
+        f"node {node} runs a release before 0.11.0, which cannot link to 0.12.0 or later; stop all nodes "
+        "and start them with the new release, or first roll the cluster to 0.11.0 and run: corgi cluster level --raise",
+    )
+
+
+def _outdated_cluster(own: int, peer: int) -> CorgiError:
+    """Return the error about a peer of the previous release that still accepts older ones, because of its level.
+
+    A link to it would activate the served level, although its cluster still allows older programs and a rollback.
+    """
+    return CorgiError(
+        "unsupported-version",
+        f"node {own} needs feature level {levels.SERVED}, which node {peer} has not activated; start node {own} with "
+        "0.11.0 again and run: corgi cluster level --raise, or stop all nodes and start them with the new release",
     )
 
 
@@ -78,6 +90,8 @@ def check_hello(
     """
     if hello.version_max < PEER_VERSION_MIN:
         raise outdated_node(hello.node)
+    if level < levels.SERVED and hello.version_min < PEER_VERSION_MIN and hello.purpose != FOUND:
+        raise _outdated_cluster(options.node, hello.node)
     version = common_version((_version_min(level, hello.purpose), PEER_VERSION), (hello.version_min, hello.version_max))
     if hello.cluster != options.cluster:
         raise CorgiError(

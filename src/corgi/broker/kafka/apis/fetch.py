@@ -29,7 +29,7 @@ from corgi.broker.kafka.errors import Code, reading_code_of
 from corgi.broker.kafka.fetch_codec import BY_ID, FINAL_EPOCH, FIRST_EPOCH, FLEXIBLE, NO_REPLICA, NO_SESSION, Request
 from corgi.broker.kafka.fetch_sessions import Entry, FetchSession
 from corgi.broker.kafka.hints import Hints
-from corgi.broker.kafka.one_leader import is_relayed
+from corgi.broker.kafka.one_leader import may_have_one_leader
 from corgi.broker.kafka.read_replicas import HERE, LEADERLESS, ROUTE_VALID_S
 from corgi.broker.kafka.relayed_fetches import RelayedFetches, RelayedPart
 from corgi.broker.kafka.retried_copies import without_copies
@@ -144,7 +144,7 @@ class _Fetch:
             return _Refused(offset, Code.OFFSET_OUT_OF_RANGE)
         group = topic.group_of(partition)
         fault = context.epoch_fault(group, wanted[1] if call.version >= _EPOCHS else -1)
-        if fault == Code.NOT_LEADER_OR_FOLLOWER and context.hosted_elsewhere(group) and is_relayed(call):
+        if fault == Code.NOT_LEADER_OR_FOLLOWER and context.hosted_elsewhere(group) and may_have_one_leader(call):
             self._stay_active.add(entry)
             self._relayed.append(RelayedPart(topic.topic, partition, offset, max(1, wanted[-1]), group))
             return self._relayed[-1]

@@ -18,7 +18,7 @@ from corgi.base.ids import GroupId, Offset
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int8, Int16, Int32, Int64, Since
 from corgi.broker.kafka.errors import Code, reading_code_of
-from corgi.broker.kafka.one_leader import is_relayed
+from corgi.broker.kafka.one_leader import may_have_one_leader
 from corgi.broker.service.futures import Future
 from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import Found
@@ -137,7 +137,7 @@ class _Query:
             self._answers[key] = Answer(place.partition, Code.UNKNOWN_TOPIC_OR_PARTITION)
             return
         group = topic.group_of(place.partition)
-        if context.hosted_elsewhere(group) and is_relayed(self._call):
+        if context.hosted_elsewhere(group) and may_have_one_leader(self._call):
             replica = context.reachable_lead(group, context.alive()).leader
             lookup = context.services.relayed_reads.look_up
             self._relayed[key] = place, lookup(replica, topic.topic, place.partition, place.timestamp, CONFIRM_S)

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.batches.batch import (
     ATTRIBUTE_CODEC,
@@ -302,7 +301,6 @@ def handle(call: Call[Request]) -> None:
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
     caller = call.session.caller
     may_be_kafkajs = may_have_one_leader(call)
-    with_digest = may_be_kafkajs and context.level >= levels.BATCH_DIGESTS
     topics: list[tuple[str, list[_Result]]] = []
     batches: list[_Batch] = []
     for name, parts in request.topics:
@@ -324,7 +322,7 @@ def handle(call: Call[Request]) -> None:
                 if topic.settings.queues:
                     batch = as_new_jobs(batch, topic)
                 if is_unknown or may_be_kafkajs or batch[_MAX_TIMESTAMP_AT] & _SIGN:
-                    batch = _completed(batch, topic, result, with_digest=with_digest)
+                    batch = _completed(batch, topic, result, with_digest=may_be_kafkajs)
                 if not result.error:
                     batches += _placed(call, topic, batch, result, results)
         topics.append((name, results))

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind, Parent, SagaState
@@ -22,7 +21,7 @@ _WITHOUT_WAITS = frozenset((EntryKind.STEP, EntryKind.CALL, EntryKind.SUBMITTED)
 _UNCANCELLED = (EntryKind.SAGA, EntryKind.BEGINNING)  # a job that is about to be cancelled must not store these
 
 
-def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed: bool) -> Head | CorgiError:
+def update(round_: Round, flow: FlowUpdate, *, is_postponed: bool) -> Head | CorgiError:
     """Append the entries of an attempt whose job is open, and note what it waits for.
 
     A job that runs although it ``is_postponed`` gets a wake-up. Otherwise:
@@ -39,10 +38,10 @@ def update(round_: Round, flow: FlowUpdate, newest_format: int, *, is_postponed:
     if (refusal := _refusal(head, flow)) is not None:
         return refusal
     round_.read.append(flow.token)
-    return _with_entries(round_, flow, head, newest_format) if flow.entries or flow.awaits else head
+    return _with_entries(round_, flow, head) if flow.entries or flow.awaits else head
 
 
-def _with_entries(round_: Round, flow: FlowUpdate, head: Head, newest_format: int) -> Head | CorgiError:
+def _with_entries(round_: Round, flow: FlowUpdate, head: Head) -> Head | CorgiError:
     kinds = {entry.kind for entry in flow.entries}
     if EntryKind.BEGINNING in kinds:
         if flow.entries[0].number != head.count or head.saga_state:
@@ -54,13 +53,11 @@ def _with_entries(round_: Round, flow: FlowUpdate, head: Head, newest_format: in
     if EntryKind.CALL in kinds:
         head = replace(head, has_children=True)
     if not kinds.isdisjoint(flows.DECISIONS):
-        if not newest_format:
-            return levels.not_active("the decisions of a flow", levels.FLOW_DECISIONS)
-        head = _with_sagas(replace(head, format=newest_format), flow.entries)
+        head = _with_sagas(replace(head, format=flows.FORMAT), flow.entries)
         _note_patches(round_, flow)
-    if newest_format and not kinds <= _WITHOUT_WAITS:
+    if not kinds <= _WITHOUT_WAITS:
         head = values.with_waits(head, flow.entries, round_.now_ms)
-    if newest_format and flow.attempt - 1 > head.forgiven and not kinds.isdisjoint(_STEPS):
+    if flow.attempt - 1 > head.forgiven and not kinds.isdisjoint(_STEPS):
         head = replace(head, forgiven=flow.attempt - 1)
     head = round_.append(flow.token, head, flow.entries)
     if flow.awaits and knows_all:  # an attempt that has lost its lease must not put the wake-up off

@@ -18,7 +18,6 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
@@ -78,7 +77,6 @@ class JobNames(Service):
     async def claim(self, client: ClientSession, message: ClaimName, payload: memoryview) -> ClaimNameReply:
         key, batch = _key_of(message.name), bytes(payload)
         async with self._tools.led.leading(message.topic, message.partition) as part:
-            self._host.require_level(self._host.groups[part.group].level, levels.JOB_NAMES, "the names of jobs")
             journals = await self._flows.journals_of(part)
             for _ in range(3):  # another request may bind the name while this one reads
                 seen = (await journals.heads([key]))[key]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from corgi.base.errors import OK, CorgiError
-from corgi.base.jobs.flows import Entry
+from corgi.base.jobs.flows import FORMAT, Entry
 from corgi.broker.queues.flows.journals import READ_BYTES, Journals
 from corgi.broker.queues.flows.outlines import Outlines, is_large
 from corgi.broker.queues.flows.records import Head
@@ -20,10 +20,9 @@ from corgi.wire.flow_messages import FlowState, FlowUpdate
 class Reply:
     """One reply. Its methods raise CorgiError, but a lost entry fails only its own flow."""
 
-    def __init__(self, journals: Journals, outlines: Outlines, newest_format: int) -> None:
+    def __init__(self, journals: Journals, outlines: Outlines) -> None:
         self._journals = journals
         self._outlines = outlines
-        self._format = newest_format
         self._room = READ_BYTES
 
     async def after_round(
@@ -47,7 +46,7 @@ class Reply:
                 self._outlines.add(self._journals, flow.token, head, first, entries)
             if first + len(entries) == own_from:
                 entries += [replace(one, value=None, supplement=b"", time_ms=now_ms) for one in flow.entries]
-            states.append(state_of(head, first, entries, self._format))
+            states.append(state_of(head, first, entries))
         return tuple(states)
 
     async def after_news(
@@ -80,7 +79,7 @@ class Reply:
             self._room -= entry.size + len(entry.text)
         if is_large(head):
             self._outlines.add(self._journals, flow.token, head, flow.known, entries)
-        return state_of(head, flow.known, entries, self._format)
+        return state_of(head, flow.known, entries)
 
     async def _read(self, token: bytes, first: int, end: int) -> list[Entry] | CorgiError:
         try:
@@ -93,9 +92,9 @@ class Reply:
         return entries
 
 
-def state_of(head: Head, first: int, entries: Sequence[Entry], newest_format: int = 0) -> FlowState:
+def state_of(head: Head, first: int, entries: Sequence[Entry]) -> FlowState:
     return FlowState(
-        OK, "", first, tuple(entries), head.count, head.born_ms, head.run, head.forgiven, newest_format,
+        OK, "", first, tuple(entries), head.count, head.born_ms, head.run, head.forgiven, FORMAT,
         head.is_handled, head.life, head.saga, head.saga_state,
     )  # fmt: skip
 

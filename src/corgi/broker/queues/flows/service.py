@@ -6,9 +6,6 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from functools import partial
 
-from msgspec.structs import replace
-
-from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
@@ -89,8 +86,7 @@ class Flows(Service):
     async def update(self, client: ClientSession, message: f.UpdateFlows) -> f.UpdateFlowsReply:
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = (await self._leader_of(part)).journals
-            newest_format = self._format(part)
-            reply = Reply(journals, self._outlines, newest_format)
+            reply = Reply(journals, self._outlines)
             if message.wait_ms:
                 deadline = Deadline(self._host, message.wait_ms / 1000)
                 states = await reply.after_news(message.flows, self._tools.sleeps, deadline)
@@ -103,7 +99,7 @@ class Flows(Service):
                 for flow in message.flows:
                     if first <= flow.offset < end and not settled.has(flow.offset):
                         is_postponed = flow.offset in tries and journals.is_postponed(flow.offset)
-                        heads.append(edits.update(round_, flow, newest_format, is_postponed=is_postponed))
+                        heads.append(edits.update(round_, flow, is_postponed=is_postponed))
                     else:
                         heads.append(job_over(flow.offset))
                 return round_.now_ms, heads
@@ -131,15 +127,14 @@ class Flows(Service):
             journals = (await self._leader_of(part)).journals
 
             def edit(round_: Round) -> tuple[Round, int, dict[bytes, int | None]] | None:
-                if message.handles and self._format(part):
+                if message.handles:
                     for token in jobs:
                         edits.handle_child(round_, token, parents[token], part.log.end)
                 elif round_.cursors.swept > message.mark:
                     return None
                 heads = {token: round_.heads[token] for token in jobs}
                 if new := [token for token, head in heads.items() if head is None and message.stores]:
-                    if self._format(part):  # Until level 11: a node of the last release must find them in the heads.
-                        round_.children[len(round_.jobs)] = new
+                    round_.children[len(round_.jobs)] = new
                     round_.jobs.append(encode_batch([jobs[token] for token in new]))
                 for token in new:
                     edits.link_child(round_, token, parents[token], part.log.end)
@@ -155,10 +150,6 @@ class Flows(Service):
         new = [token for token in jobs if token not in known]
         offsets = known | {token: round_.job_offsets[batch] + at for at, token in enumerate(new)}
         return f.SubmitChildrenReply(OK, "", tuple([offsets[token] for token in jobs]), mark)
-
-    def _format(self, part: Partition) -> int:
-        """Return the newest format that the partition's journals may have."""
-        return flows.FORMAT if self._host.groups[part.group].level >= levels.FLOW_DECISIONS else 0
 
     def _children_in(self, message: f.SubmitChildren, payload: memoryview) -> dict[bytes, RecordFields]:
         route = self._router.to_publish(message.topic, message.partition)
@@ -189,8 +180,7 @@ class Flows(Service):
             elif job.offset < 0 and not job.timer:
                 raise CorgiError("unknown-job")
             journals = (await self._leader_of(part)).journals
-            entry = message.entry if self._format(part) else replace(message.entry, text="")
-            edit = partial(edits.send, job=job, entry=entry, jobs_end=part.log.end)
+            edit = partial(edits.send, job=job, entry=message.entry, jobs_end=part.log.end)
             counts = await journals.change([job.token], edit, 1 + message.entry.size // RECORD_BYTES)
         if isinstance(counts, CorgiError):
             raise counts
@@ -288,7 +278,7 @@ class Flows(Service):
     async def sparing(self, part: Partition, offsets: Collection[Offset], by: str) -> AsyncIterator[set[Offset]]:
         """Implement ``endings.Sparing``. Raises CorgiError."""
         with self._sagas.cancelling(part, offsets):
-            if self._format(part) and self.has_steps(part.log.topic):
+            if self.has_steps(part.log.topic):
                 yield await cancel_open_sagas((await self._leader_of(part)).journals, offsets, by)
             else:
                 yield set()

@@ -136,7 +136,7 @@ class Settling(Service):
     def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
         """Reply once the settlement has been applied."""
         self._heard(client)
-        if message.cause is None:
+        if message.cause is None:  # Until level 12: see ``decode_request``.
             message = legacy_settlements.decode_request(message)
         has_begun = False
 

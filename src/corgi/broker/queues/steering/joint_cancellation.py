@@ -1,4 +1,4 @@
-"""Cancelling the submitted jobs of concurrent requests with one command (feature level 11).
+"""Cancelling the submitted jobs of concurrent requests with one command.
 
 1. A request waits for a barrier. One client's requests for the same partition that arrive meanwhile join its round.
 2. After another barrier, the round cancels the jobs that wait and have a single message. Its command has the record
@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs.settlements import Cause
@@ -53,9 +52,6 @@ class JointCancellations:
 
     async def cancel(self, part: Partition, request: CancelJob) -> bool:
         """Return whether a round has cancelled the job. If not, a barrier has passed. Raises CorgiError."""
-        if self._host.groups[part.group].machine.level < levels.GATHERED_ENTRIES:  # Until level 11: one record each
-            await self._led.barrier(part)
-            return False
         key = part, request.by
         round_ = self._open.get(key)
         if round_ is not None and len(round_.requests) < ROUND_MAX:

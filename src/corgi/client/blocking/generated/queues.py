@@ -127,8 +127,7 @@ class Queues:
             The group's controls after the change.
 
         Raises:
-            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed. With `key`,
-                "unsupported-version" below feature level 11.
+            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
         """
         return self._thread.call(lambda: self._queues.configure(topic, group=group, key=key, **limits))
 

@@ -243,7 +243,5 @@ class HeldMessages(ABC):
 
 
 def _crashes_in(delivery: Taken) -> dict[int, CrashRecord]:
-    """Return the crashes by offset. If the node does not count them, any failed attempt may have been one."""
-    if delivery.crashes is None:
-        return {offset: CrashRecord(attempts) for offset, attempts in delivery.tries}
-    return {offset: CrashRecord(times, longest_ms / 1000) for offset, times, longest_ms in delivery.crashes}
+    """Return the crashes by offset."""
+    return {offset: CrashRecord(times, longest_ms / 1000) for offset, times, longest_ms in delivery.crashes or ()}

@@ -69,7 +69,7 @@ class Suspects:
         key, now = id(message), self._loop.time()
         if key in self._admitted:  # it has waited for the running jobs
             return True
-        retry, alone = partial(self._retry, message), self._runs_alone(message)
+        retry, alone = partial(self._retry, message), is_isolated(message)
         until = Deadlines(now + ISOLATION_MAX_S, now + ISOLATION_MAX_S)  # replaced when it starts
         isolation, token = self._workers.isolation, token_of(message.headers)
         if not isolation.enter(key, retry, now, until, alone=alone, token=token):
@@ -141,11 +141,6 @@ class Suspects:
             self._offer(message)
         else:
             self._loop.call_later(DRAIN_CHECK_S, self._await_drain, message, until)
-
-    def _runs_alone(self, message: QueueMessage) -> bool:
-        """Return whether a suspect excludes the other suspects."""
-        # Until level 11: an older node charges an attempt for every crash, so a last attempt is at risk at once.
-        return is_isolated(message) or self._is_last_attempt(message)
 
     def _is_last_attempt(self, message: QueueMessage) -> bool:
         return not self._policy_of(message.topic).allows(message.attempt + 1)

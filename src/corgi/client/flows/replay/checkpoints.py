@@ -181,7 +181,7 @@ class _TransactionTries(Tries):
         if row is not None and not self._is_decided():
             if row.state == State.OPEN:
                 row = await self._run(row, policy)
-            elif row.state == State.FAILED and (row.failed_try != self._this_try or not self._journal.format):
+            elif row.state == State.FAILED and row.failed_try != self._this_try:
                 await self._decisive(partial(CheckpointTable.delete, row=row))  # that of an earlier try
                 return
             await self._copy(row)
@@ -237,10 +237,8 @@ class _TransactionTries(Tries):
             hint = f"remove its COMMIT or DDL; undo those writes, delete the outbox's row {row.id}, and retry the job"
             self._flow.interrupt(StepError("invalid-step", text, hint=hint))
             raise asyncio.CancelledError
-        elif row.state == State.DONE or self._journal.format:
+        else:
             await self._flow.update(row.entry)
-        else:  # Until level 11: only this attempt knows of the failure.
-            self._flow.has_unstored_facts = True
 
     def _rolled_back(self) -> StepError:
         text = f"the transaction {self._name!r} was rolled back before its value was written"

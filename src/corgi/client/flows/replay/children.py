@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from math import inf
 from typing import NamedTuple
 
 from corgi.base.batches.batch import HEADER_BYTES
@@ -86,7 +85,6 @@ class Children:
         self._parent = Parent(job.topic, job.partition, journal.token)
         self._first_token = flows.token_of_life(first_token(job, journal.token), journal.life)
         self._callers = [*callers_of(job, journal.token), self._parent]
-        self._shares_requests = bool(journal.format)  # Until level 11: a node may know only one parent.
         self._own_token = journal.own_token
         self._records: dict[bytes, tuple[Message[bytes], RecordFields]] = {}  # by token, each after its argument
         self._name = name
@@ -151,7 +149,7 @@ class Children:
         for partition, records, share in self._batches(route, children, stores=stores):
             place = route.topic, partition
             request = SubmitChildren(*place, self._parent, 0, marks.get(place, 0), stores, handles)
-            group, share = int(route.groups[partition]), share if self._shares_requests else inf
+            group = int(route.groups[partition])
             try:
                 reply = await self._ask(Submission(request, group, list(records.values()), share))
             except CorgiError as error:

@@ -17,7 +17,6 @@ from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
@@ -78,7 +77,6 @@ class Flow:
         interruption: The attempt's exception, once the flow has interrupted its function.
         hides_errors: Whether the function may take that interruption for a failure, so that its errors do not count.
         loaded_end: The position of the last operation that earlier attempts have stored.
-        has_unstored_facts: Whether the function has seen something that the journal cannot have.
         failure: The error with which the attempt fails, whatever the function does after ``abandon``.
         continues: Whether the function can continue as new. Otherwise it has the argument of the first life.
         received: The name and the number of each sent value that the function has had.
@@ -101,7 +99,6 @@ class Flow:
         self.interruption: Exception | None = None
         self.hides_errors = False
         self.loaded_end = -1
-        self.has_unstored_facts = False
         self.failure: Exception | None = None
         self.continues = False
         self.received: set[tuple[str, int]] = set()
@@ -130,11 +127,6 @@ class Flow:
     @property
     def is_loaded(self) -> bool:
         return self._listed is not None
-
-    @property
-    def must_stay(self) -> bool:
-        """Whether a replay would lack something that only this attempt knows."""
-        return self.journal.has_threads or self.has_unstored_facts
 
     # The course of an operation
 
@@ -180,12 +172,6 @@ class Flow:
                 text = "the job has continued as new, but its function lacks continues=True"
                 self.refuse_replay(StepError.mismatch("invalid-step", text))
                 raise asyncio.CancelledError
-
-    async def load_decisions(self, feature: str) -> None:
-        """Like ``load``, for an operation that only a cluster of the newest level supports."""
-        await self.load()
-        if not self.journal.format:
-            raise levels.not_active(feature, levels.FLOW_DECISIONS)
 
     async def load_outside(self) -> None:
         """Like ``load``, for a branch that is in no operation."""
@@ -269,7 +255,7 @@ class Flow:
         """
         journal, lingering = self.journal, self.updates.lingering
         is_last = not self._policy.allows(max(self.job.attempt - journal.forgiven, 1) + 1)
-        if not journal.format or (is_last and journal.count < LINGERING_ENTRIES):  # Until level 11: nodes may not wait
+        if is_last and journal.count < LINGERING_ENTRIES:
             return
         if missing() and self._runner.may_linger(self._attempt) and lingering.is_promising(self.job.topic, topic):
             await self.turns.wait(operation.branch, Wait(missing, inf, has_children=True, lingers=True), LINGER_S)
@@ -403,11 +389,6 @@ class Flow:
 
     async def _store(self, earlier: asyncio.Task[None] | None, facts: list[Entry], seals: list[Seal]) -> None:
         await (earlier or self.load())
-        if not self.journal.format:
-            # Until level 11: the journal cannot have these facts, so only an attempt that stays keeps to its path.
-            self.has_unstored_facts |= any(fact.kind == EntryKind.CANCELLED for fact in facts)
-            await self.update()
-            return
         for seal in seals:
             await seal()
         await self._append(facts)
@@ -539,7 +520,7 @@ class Flow:
                 continue
             if (failed := journal.get(EntryKind.FAILED, name, generation)) and failed.state != flows.BACKOFF:
                 yield Entry(EntryKind.FAILURE, name, None, journal.run, failed.text, generation)
-            elif is_letter and journal.format and operation.kind in _CAN_FAIL_LATER and journal.has_step(name):
+            elif is_letter and operation.kind in _CAN_FAIL_LATER and journal.has_step(name):
                 yield Entry(EntryKind.PENDING, name, None, journal.run, generation=generation)
 
     def end(self, *, is_postponed: bool) -> None:

@@ -44,7 +44,7 @@ def fields_in(type_: ValueType, value: object, data: bytes | None) -> Fields:
 def keep(flow: Flow, fields: Fields, *source: object) -> None:
     """Give these fields their stored values, or store them. ``source`` identifies their value in a loaded journal."""
     new = []
-    for record, path in fields if flow.journal.format else ():
+    for record, path in fields:
         name, part = flows.derived_token(*source, path).decode(), getattr(record, str(path[-1]))
         with suppress(CorgiError):  # its class has no encoding, or a deploy has changed that class
             if (stored := flow.journal.get(EntryKind.GENERATED, name)) is not None:

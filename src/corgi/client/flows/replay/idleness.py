@@ -37,9 +37,6 @@ class IdleFlow(Protocol):
     journal: Journal
     job: Delivered[bytes]
 
-    @property
-    def must_stay(self) -> bool: ...
-
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
     async def store_decisions(self) -> None: ...
@@ -86,7 +83,7 @@ class Idleness:
 
     def idle(self, *, is_proven: bool) -> None:
         self._idle_at = self._flow.turns.changes
-        self._is_proven = is_proven and not self._flow.must_stay
+        self._is_proven = is_proven and not self._flow.journal.has_threads
         if self._should_linger():
             self._is_proven = False
             self._linger()
@@ -133,7 +130,7 @@ class Idleness:
             if self._reclaimed is not None and flow.turns.is_parked:
                 flow.interrupt(Waiting(0))
 
-        if flow.turns.is_parked and not flow.must_stay:
+        if flow.turns.is_parked and not flow.journal.has_threads:
             _ = flow.spawn(leave())
 
     def _end_leaving(self) -> None:

@@ -238,7 +238,7 @@ def _read(journal: Journal, state: FlowState, flow: FlowUpdate) -> bool:
     sent = flow.entries
     if state.first != flow.known or state.born_ms != journal.born_ms:
         journal.restart(state.born_ms, state.life)
-    journal.run, journal.forgiven, journal.format = state.run, state.forgiven, state.format
+    journal.run, journal.forgiven = state.run, state.forgiven
     is_complete = state.first + len(state.entries) >= state.count
     own_from = len(state.entries) - is_complete * len(sent)
     for at in range(journal.count - state.first, len(state.entries)):

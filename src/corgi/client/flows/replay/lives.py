@@ -70,7 +70,7 @@ async def begin_next_life(flow: Flow, job: Message[bytes]) -> None:
 async def continue_as_new(flow: Flow, job: Message[bytes]) -> NoReturn:
     """End the function, and leave the rest to ``begin_next_life``."""
     with flow.operation("continue as new", EntryKind.BEGINNING) as operation:
-        await flow.load_decisions("continue_as_new")
+        await flow.load()
         if flow.turns.stopper is not None:
             raise StepError("invalid-step", "a flow cannot continue as new inside a saga", hint="leave its block first")
         check_size(job.value or b"", "the argument of continue_as_new")

@@ -14,7 +14,7 @@ async def patched(flow: Flow, name: str) -> bool:
     if (stored := flow.journal.get(EntryKind.PATCH, name) if flow.is_loaded else None) is None:
         flow.patches += 1
         with flow.operation(f"patch {flow.patches}", EntryKind.PATCH) as operation:
-            await flow.load_decisions("patched")
+            await flow.load()
             if flow.journal.get(EntryKind.PATCH, name) is None:
                 flow.check_limit(name, 1)
                 await flow.facts_stored()

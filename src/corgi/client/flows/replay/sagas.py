@@ -162,7 +162,7 @@ class OpenSaga:
     async def _store(self, kind: EntryKind, text: str = "") -> None:
         flow, entry = self._flow, saga_entry(kind, self.number, text)
         with flow.operation(entry.name, kind) as operation:
-            await flow.load_decisions("a saga")
+            await flow.load()
             await flow.reach(operation, 0)
             await flow.receive(operation, self._journal.position(await flow.begin(operation, lambda: entry)))
 

@@ -162,10 +162,7 @@ class Tries:
 
     async def _store_failure(self, error: Exception, policy: RetryPolicy | None) -> None:
         self._note_own(entry := self._failure_entry(error, policy), error)
-        if self._journal.format:
-            await self._flow.update(entry)
-        else:  # Until level 11: only this attempt knows of the failure.
-            self._flow.has_unstored_facts = True
+        await self._flow.update(entry)
 
     def _failure_entry(self, error: Exception, policy: RetryPolicy | None) -> Entry:
         is_final = policy is None or isinstance(error, self._options.final)

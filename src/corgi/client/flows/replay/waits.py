@@ -63,7 +63,7 @@ class Mailbox:
         flow, name, number = self._flow, self._name, self._openings
         self._openings += 1
         with flow.operation(f"{name} opening {number}", EntryKind.MAILBOX) as operation:
-            await flow.load_decisions("a mailbox")
+            await flow.load()
             operation.generation = 0
             if flow.journal.get(EntryKind.MAILBOX, name, number) is None:
                 entry = Entry(EntryKind.MAILBOX, name, None, until_ms(), "", number, flows.STAYS_OPEN * flow.continues)
@@ -131,7 +131,7 @@ class _Waiting:
             try:
                 value = decoded(type_.decode, sent)
             except CorgiError as misfit:
-                if position < flow.loaded_end or not journal.format:  # the function may have had this value
+                if position < flow.loaded_end:  # the function may have had this value
                     raise unfit(box, misfit) from misfit.__cause__
                 text = misfit.message[: flows.TEXT_CHARACTERS_MAX]
                 await flow.update(Entry(EntryKind.SET_ASIDE, box, flows.digest_of(sent), 0, text, number))
@@ -161,7 +161,7 @@ class _Waiting:
         def missing() -> int:
             return int(not (journal.next_value(self._box, self._first)[1] or self._elapsed(begun)))
 
-        if missing() and journal.format and not self._mailbox and (operation.use or begun.name in journal.closed_waits):
+        if missing() and not self._mailbox and (operation.use or begun.name in journal.closed_waits):
             flow.spawn_active(_reopen(flow, begun))
         await flow.wait(operation, Wait(missing, _due_ms(begun)))
         if not (self._received(begun) or self._elapsed(begun)):
