@@ -6,7 +6,7 @@ including those through our other packages, to anything on the forbidden list. A
 
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
-from typing import cast
+from typing import cast, override
 
 from grimp import ImportGraph
 from importlinter import Contract, ContractCheck, fields, output
@@ -24,6 +24,7 @@ class PureContract(Contract):
     forbidden = fields.SetField(subfield=fields.StringField())
     without = fields.SetField(subfield=fields.StringField(), required=False)
 
+    @override
     def check(self, graph: ImportGraph, verbose: bool, **kwargs: object) -> ContractCheck:
         """Collect the shortest chain of imports from each offending module."""
         packages = sorted(cast("set[str]", self.packages))
@@ -37,6 +38,7 @@ class PureContract(Contract):
         output.verbose_print(verbose, f"{len(reported)} chains lead out of {len(packages)} packages.")
         return ContractCheck(kept=not reported, metadata={"chains": reported})
 
+    @override
     def render_broken_contract(self, check: ContractCheck) -> None:
         """Print each chain on a line of its own."""
         for chain in cast("list[tuple[str, ...]]", check.metadata["chains"]):
@@ -51,6 +53,7 @@ class AcyclicContract(Contract):
 
     packages = fields.SetField(subfield=fields.StringField())
 
+    @override
     def check(self, graph: ImportGraph, verbose: bool, **kwargs: object) -> ContractCheck:
         """Collect cycles that have no import in common."""
         packages = cast("set[str]", self.packages)
@@ -58,6 +61,7 @@ class AcyclicContract(Contract):
         cycles = find_cycles({module: graph.find_modules_directly_imported_by(module) & modules for module in modules})
         return ContractCheck(kept=not cycles, metadata={"cycles": cycles})
 
+    @override
     def render_broken_contract(self, check: ContractCheck) -> None:
         """Print each cycle on a line of its own."""
         for cycle in cast("list[list[str]]", check.metadata["cycles"]):

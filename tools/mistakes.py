@@ -19,7 +19,7 @@ import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = Path("src", "corgi")
@@ -36,6 +36,7 @@ class Mistake(NamedTuple):
     becomes: str
     noticed_by: str
 
+    @override
     def __str__(self) -> str:
         before, after = self.line.strip().splitlines()[0], " ".join(self.becomes.split())
         return f"{self.file}: {before.strip()}  ->  {after or '(nothing)'}"

@@ -8,7 +8,7 @@ retry can succeed, and a hint. Users never see the numbers.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, override
 
 from corgi.base.support.quoting import shorten_arguments
 
@@ -304,14 +304,17 @@ class CorgiError(Exception):
         """Return a fresh copy to raise again. An exception accumulates the traceback of every raise."""
         return CorgiError(self.code, self.message, hint=self.hint, in_doubt=self.in_doubt)
 
+    @override
     def __reduce__(self) -> tuple[object, ...]:
         """Support pickling and copying, which would otherwise pass ``args`` to a constructor that takes others."""
         return Exception.__new__, (type(self), *self.args), self.__dict__
 
+    @override
     def __setstate__(self, state: dict[str, Any] | None) -> None:
         self.__dict__.update(state or {})
         self.__dict__.setdefault("in_doubt", True)  # an error of an earlier release promises nothing
 
+    @override
     def __str__(self) -> str:
         return f"{self.message} [{self.code}] hint: {self.hint}"
 

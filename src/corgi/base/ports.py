@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import ClassVar, NamedTuple, Protocol
+from typing import ClassVar, NamedTuple, Protocol, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -64,6 +64,7 @@ class LogRecord:
         self.unhurried = unhurried
         self.position = NO_POSITION
 
+    @override
     def __repr__(self) -> str:
         return (
             f"LogRecord({self.kind.name} g{self.group} b{self.ballot >> 16}.{self.ballot & 0xFFFF}"
@@ -83,6 +84,7 @@ class FaultyRecord(LogRecord):
         super().__init__(kind, group, ballot, slot, commit)
         self.length = length
 
+    @override
     def __repr__(self) -> str:
         return f"Faulty{super().__repr__()}"
 

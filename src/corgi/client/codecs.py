@@ -8,7 +8,7 @@ from functools import cache, lru_cache, partial
 from math import isfinite
 from numbers import Integral, Real
 from types import UnionType
-from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args, get_origin
+from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args, get_origin, override
 
 import msgspec
 
@@ -119,6 +119,7 @@ class _TypedCodec(Codec[V]):
         self._with_offsets = format_ == "msgpack"
         super().__init__(f"{name} in {'JSON' if format_ == 'json' else format_}", self._encoders[0], decoder.decode)
 
+    @override
     def encode(self, value: V) -> bytes:
         try:
             return self._encode(value) if self._is_exact(value) else self._encode_compared(value)
@@ -127,6 +128,7 @@ class _TypedCodec(Codec[V]):
         except Exception as error:  # also from the validators, serialisers and comparisons of the application
             raise CorgiError("codec", f"cannot encode the value as {self.name}: {error}", hint=_HINT) from error
 
+    @override
     def decode(self, data: bytes) -> V:
         try:
             value = self._decode(data)
@@ -134,6 +136,7 @@ class _TypedCodec(Codec[V]):
         except _ERRORS as error:
             raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
 
+    @override
     def _encode_items(self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
         """Encode exact values without further calls, which would cost as much as their encoding."""
         encode, is_exact = self._encode, self._is_exact
@@ -169,6 +172,7 @@ class _TypedCodec(Codec[V]):
 class _UndeclaredCodec(_TypedCodec[Any]):
     """It compares each record as its own class. The reader's type decides the meaning of the other parts."""
 
+    @override
     def _compared(self, value: Any, data: bytes, encode: Encode) -> bytes:
         self._compare_records(value, encode)
         return data

@@ -10,7 +10,7 @@ import logging
 import re
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 _PLAIN = re.compile(r"[\w.:/@+\[\]-]+", re.ASCII)
 
@@ -32,6 +32,7 @@ class JsonFormatter(_Formatter):
     ``monotonic_s`` is comparable across the processes of one machine.
     """
 
+    @override
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, Any] = {
             "time": _utc(record.created),
@@ -48,6 +49,7 @@ class JsonFormatter(_Formatter):
 class TextFormatter(_Formatter):
     """``12:00:00.123 info    listening        node=1 address=127.0.0.1:7450``"""
 
+    @override
     def format(self, record: logging.LogRecord) -> str:
         facts = " ".join(f"{key}={shown(value)}" for key, value in self._facts(record).items())
         clock = _utc(record.created)[11:23]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from numbers import Integral, Real
 from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin, is_typeddict
+from typing import Annotated, Any, Union, get_args, get_origin, is_typeddict, override
 
 import msgspec
 
@@ -70,12 +70,14 @@ class ResultType(ValueType):
         raw = next((one for one in (str, bytes) if one in self._classes), None)
         self._other_format = None if raw is None else ValueType(Annotated[raw, "JSON"] if self.is_raw else raw, subject)
 
+    @override
     def encode(self, value: object) -> bytes:
         data = super().encode(value)
         if self._other_format is None or supplement_of(data) or (self.is_raw and not _is_json(data)):
             return data
         return with_facts(data, Facts(is_raw=self.is_raw))
 
+    @override
     def decode(self, data: bytes) -> Any:
         if self._other_format is not None and self._was_raw(data) != self.is_raw:
             return self._other_format.decode(data)

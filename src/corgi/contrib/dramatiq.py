@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, cast, override
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ActorNotFound, BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
@@ -129,6 +129,7 @@ class CorgiBroker(Broker):
             self._options = WorkerOptions(attempts, session_timeout)
         self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
+    @override
     def declare_queue(self, queue_name: str) -> None:
         """Register a queue for this process's worker to read. Its topic is created on first use."""
         if queue_name not in self._consumed:
@@ -138,6 +139,7 @@ class CorgiBroker(Broker):
             self._consumed.add(queue_name)
             self.emit_after("declare_queue", queue_name)
 
+    @override
     def add_middleware(self, middleware: Middleware, **position: Any) -> None:
         """Add a middleware, and announce only the consumed queues to it. A worker finds its queues in this way."""
         token = _adding_middleware.set(True)
@@ -146,10 +148,12 @@ class CorgiBroker(Broker):
         finally:
             _adding_middleware.reset(token)
 
+    @override
     def get_declared_queues(self) -> set[str]:
         """Return the queues that this process has declared or has sent to."""
         return set(self._consumed if _adding_middleware.get() else self.queues)
 
+    @override
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
         """Store a message durably. The cluster holds a delayed message until it is due, in milliseconds.
 
@@ -176,6 +180,7 @@ class CorgiBroker(Broker):
         self.emit_after("enqueue", message, delay)
         return message
 
+    @override
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
         """Return the calling thread's consumer, which lasts until the worker closes it."""
         topic, key = self._topic(queue_name), (threading.current_thread(), queue_name)
@@ -190,6 +195,7 @@ class CorgiBroker(Broker):
                 consumer.prefetch = GrowingPrefetch(prefetch, source.client.post, consumer.set_prefetch)
         return self._consumers[key]
 
+    @override
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Start a message before any middleware sees it, and return the prefetched ones when a worker stops."""
         if signal == "process_message" and isinstance(args[0], _Delivery):
@@ -207,6 +213,7 @@ class CorgiBroker(Broker):
         if not _withdrawn(args):
             super().emit_before(signal, *args, **kwargs)
 
+    @override
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Hide a withdrawn message from the middleware, which would store its result.
 
@@ -225,6 +232,7 @@ class CorgiBroker(Broker):
         if signal == "worker_thread_boot":
             args[0].process_message = partial(_process, args[0], args[0].process_message)
 
+    @override
     def flush(self, queue_name: str) -> None:
         """Drop the waiting and delayed messages of a queue."""
         topic = self._topic(queue_name)
@@ -233,10 +241,12 @@ class CorgiBroker(Broker):
             lambda mq: creating(lambda: purge_tasks(mq, topic), lambda: ensure_task_queue(mq, topic)),
         )
 
+    @override
     def flush_all(self) -> None:
         for queue_name in list(self.queues):
             self.flush(queue_name)
 
+    @override
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
         """Wait until a queue has no waiting, running or delayed messages. Meant for tests."""
         topic = self._topic(queue_name)
@@ -330,6 +340,7 @@ class _Consumer(Consumer):
         self._waiting: deque[Received[bytes]] = deque()
         self._unsettled: dict[int, _Delivery] = {}  # those that wait or run in the worker, by their id()
 
+    @override
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
             with _translated():
@@ -354,6 +365,7 @@ class _Consumer(Consumer):
         current_task.reset(token)
         return None
 
+    @override
     def ack(self, message: MessageProxy) -> None:
         try:
             self._acknowledge(message)
@@ -374,6 +386,7 @@ class _Consumer(Consumer):
             self.source.settle(partial(record_retry, message.received))
         self.source.acknowledge(message.received, is_busy=len(self._unsettled) > 1)
 
+    @override
     def nack(self, message: MessageProxy) -> None:
         try:
             if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing
@@ -384,11 +397,13 @@ class _Consumer(Consumer):
         finally:
             self._unsettled.pop(id(message), None)
 
+    @override
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
             self._unsettled.pop(id(message), None)
             self.source.settle(message.received.release)
 
+    @override
     def close(self) -> None:
         if getattr(threading.current_thread(), "paused", False):
             self._finish_running()
@@ -438,6 +453,7 @@ class CorgiBackend(private.Backend):
         with _translated():
             self._results = ResultStore(f"{check_prefix(prefix)}-results", RESULTS_S)
 
+    @override
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
         """Return a message's result. With `block`, the cluster reports it as soon as it is stored."""
         if not block:
@@ -450,6 +466,7 @@ class CorgiBackend(private.Backend):
         unwrap: Any = self.unwrap_result  # untyped in Dramatiq
         return unwrap(result)
 
+    @override
     def store_exception(self, message: Any, exception: Any, ttl: int) -> None:
         """Store a failure. One that is too large loses most of its text."""
         try:
@@ -459,6 +476,7 @@ class CorgiBackend(private.Backend):
                 raise
             super().store_exception(message, cast("Exception", short_error(exception)), ttl)
 
+    @override
     def _read_result(self, key: str, wait_s: float = 0, limit: limits.Limit = limits.REQUESTS) -> Any:
         if not wait_s:  # otherwise the cluster reports a pending result too
             with _translated():
@@ -466,6 +484,7 @@ class CorgiBackend(private.Backend):
         value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s), limit)
         return Missing if value is None else self.encoder.decode(value)
 
+    @override
     def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         value = self.encoder.encode(result)
         if (delivery := _deferring.get()) is not None and len(value) <= VALUE_BYTES_MAX:

@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, override
 
 from taskiq import (
     AckableMessage,
@@ -111,6 +111,7 @@ class CorgiBroker(AsyncBroker):
         self._giving_up: set[asyncio.Task[None]] = set()
         self.add_middlewares(self._deliveries)
 
+    @override
     async def kick(self, message: BrokerMessage) -> None:
         """Store a task durably. Raises CorgiError, which ``kiq`` makes the cause of a SendTaskError."""
         labels = message.labels
@@ -125,6 +126,7 @@ class CorgiBroker(AsyncBroker):
             priority=priority or None, delay=delay_s or None,
         )  # fmt: skip
 
+    @override
     async def listen(self) -> AsyncGenerator[bytes | AckableMessage]:
         """Yield tasks. Taskiq ends the iteration when it stops, and acknowledges its running tasks later."""
         source = self._source = self._source or TaskSource(
@@ -154,6 +156,7 @@ class CorgiBroker(AsyncBroker):
         finally:
             source.drain()
 
+    @override
     async def shutdown(self) -> None:
         """Return unfinished tasks without counting an attempt, and disconnect."""
         if self._endings is not None:
@@ -254,6 +257,7 @@ class _Deliveries(TaskiqMiddleware):
             self.waiting[task_id] = others
         return found
 
+    @override
     async def pre_send(self, message: TaskiqMessage) -> TaskiqMessage:
         """Store an attempt's error before its retry is sent. Afterwards it could replace the retry's result."""
         backend = self.broker.result_backend
@@ -266,6 +270,7 @@ class _Deliveries(TaskiqMiddleware):
             _stored_result.set(result)
         return message
 
+    @override
     async def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
         """Taskiq runs each message in its own asyncio task. Cancelling that skips the message and its settlement."""
         received = self.take(message.task_id[:HEADER_CHARACTERS_MAX])
@@ -278,6 +283,7 @@ class _Deliveries(TaskiqMiddleware):
             task.add_done_callback(partial(self._finished, message.task_id, received))
         return message
 
+    @override
     def on_error(self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException) -> None:
         """This middleware is the first, so it runs last: a retry middleware has replaced ``result.error`` by now."""
         received = current_task.get()
@@ -287,6 +293,7 @@ class _Deliveries(TaskiqMiddleware):
             if isinstance(result.error, NoResultError):
                 _ = record_retry(received)
 
+    @override
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
         _has_run.set(True)
         self._leave_pool(asyncio.current_task())
@@ -341,9 +348,11 @@ class CorgiResultBackend(AsyncResultBackend[T]):
         self._batches = AwaitedResults(self._connection)
         self._serializer = serializer or JSONSerializer()
 
+    @override
     async def shutdown(self) -> None:
         await self._connection.close()
 
+    @override
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
         """Store a result. For one that is too large, store a failure before raising, since Taskiq only logs that."""
         if result is _stored_result.get():
@@ -355,9 +364,11 @@ class CorgiResultBackend(AsyncResultBackend[T]):
                 await self._put(f"result/{task_id}", _too_large(result, refusal))
             raise
 
+    @override
     async def is_result_ready(self, task_id: str) -> bool:
         return await self._get(f"result/{task_id}") is not None
 
+    @override
     async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[T]:
         value = await self._get(f"result/{task_id}")
         if value is None:
@@ -367,9 +378,11 @@ class CorgiResultBackend(AsyncResultBackend[T]):
             result.log = None
         return result
 
+    @override
     async def set_progress(self, task_id: str, progress: TaskProgress[Any]) -> None:
         await self._put(f"progress/{task_id}", progress)
 
+    @override
     async def get_progress(self, task_id: str) -> TaskProgress[Any] | None:
         value = await self._get(f"progress/{task_id}")
         return None if value is None else TaskProgress.model_validate(self._serializer.loadb(value))
@@ -391,9 +404,11 @@ class CorgiScheduleSource(ScheduleSource):
         self._connection = Connection(url, TIMEOUTS | connect_options)
         self._store = ResultStore(f"{check_prefix(prefix)}-schedules", None)
 
+    @override
     async def shutdown(self) -> None:
         await self._connection.close()
 
+    @override
     async def get_schedules(self) -> list[ScheduledTask]:
         async def read(mq: Corgi) -> dict[bytes | None, bytes | None]:
             await self._store.create(mq)
@@ -402,15 +417,18 @@ class CorgiScheduleSource(ScheduleSource):
         newest = await _request(self._connection, read, CorgiScheduleError)
         return [ScheduledTask.model_validate_json(value) for value in newest.values() if value is not None]
 
+    @override
     async def add_schedule(self, schedule: ScheduledTask) -> None:
         value = schedule.model_dump_json().encode()
         await _request(
             self._connection, lambda mq: self._store.put(mq, schedule.schedule_id, value), CorgiScheduleError
         )
 
+    @override
     async def delete_schedule(self, schedule_id: str) -> None:
         await _request(self._connection, lambda mq: self._store.delete(mq, schedule_id), CorgiScheduleError)
 
+    @override
     async def post_send(self, task: ScheduledTask) -> None:
         """Delete a schedule for a single time once it has been sent."""
         if task.time is not None and not task.cron:

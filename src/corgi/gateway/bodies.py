@@ -6,7 +6,7 @@ import contextlib
 import zlib
 from array import array
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any, TypeVar, override
 from urllib.parse import unquote
 
 import msgspec
@@ -37,12 +37,14 @@ class GatewayRequest(Request[Any, Any, Any]):
     __slots__ = ()
 
     @property
+    @override
     def path_params(self) -> dict[str, Any]:
         found = self.scope["path_params"]
         if SLASH not in self.scope["path"]:
             return found
         return {name: _restored(value) for name, value in found.items()}
 
+    @override
     async def body(self) -> bytes:
         state = self.scope["state"]
         if _BODY not in state:
@@ -50,6 +52,7 @@ class GatewayRequest(Request[Any, Any, Any]):
         body: bytes = state[_BODY]
         return body
 
+    @override
     async def json(self) -> Any:
         if self.content_type[0] != JSON:
             message = f"the body must be JSON, not {self.content_type[0] or 'without a type'!r}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import secrets
-from typing import NamedTuple
+from typing import NamedTuple, override
 from urllib.parse import parse_qsl
 
 from litestar.types import Scope
@@ -33,6 +33,7 @@ class Credentials(NamedTuple):
         """A key for per-caller state that is stable in this process and does not reveal the secrets."""
         return hashlib.blake2b(ascii(tuple(self)).encode(), key=_SALT, digest_size=16).hexdigest()
 
+    @override
     def __repr__(self) -> str:
         return f"Credentials(user={self.user!r})"
 

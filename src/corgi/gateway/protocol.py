@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import override
 
 import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
@@ -22,6 +23,7 @@ class LimitedProtocol(HttpToolsProtocol):
     # Some of uvicorn's attributes are listed too: with more than 30 others, each instance would need a 1.6 kB dict.
     __slots__ = ("_head_bytes", "_overdue", "app_state", "cycle", "headers", "on_lost", "scope", "transport", "url")
 
+    @override
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.on_lost: Callable[[], None] | None = None
@@ -29,6 +31,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self._overdue = False  # the last call of `expire` found the connection waiting for its client
         self.app_state = {**self.app_state, CONNECTION: self}
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self.app_state = {}
@@ -36,6 +39,7 @@ class LimitedProtocol(HttpToolsProtocol):
         if self.on_lost is not None:
             self.on_lost()
 
+    @override
     def data_received(self, data: bytes | memoryview) -> None:
         # A head is fed in pieces, so that a large read does not count the body that follows it.
         while self._head_bytes is not None and len(data) > _PIECE_BYTES and self.transport.get_protocol() is self:
@@ -43,14 +47,17 @@ class LimitedProtocol(HttpToolsProtocol):
             data = data[_PIECE_BYTES:]
         self._feed(data)
 
+    @override
     def on_headers_complete(self) -> None:
         self._head_bytes, self._overdue = None, False
         super().on_headers_complete()
 
+    @override
     def on_message_complete(self) -> None:
         self._head_bytes, self._overdue = 0, False
         super().on_message_complete()
 
+    @override
     def handle_websocket_upgrade(self) -> None:
         self._head_bytes = None
         super().handle_websocket_upgrade()
@@ -73,6 +80,7 @@ class LimitedProtocol(HttpToolsProtocol):
             message = f"the request line and headers exceed the limit of {HEAD_BYTES_MAX} bytes"
             self._refuse(b"413 Content Too Large", CorgiError("request-too-large", message))
 
+    @override
     def send_400_response(self, msg: str) -> None:
         self._refuse(b"400 Bad Request", CorgiError("invalid-argument", "the request is not valid HTTP"))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, override
 
 import msgspec
 from litestar import Response
@@ -27,6 +27,7 @@ _EVENT_HEADERS = (
 class _Direct(Response[T], Generic[T]):
     """A response that is its own ASGI application. ``T`` only describes it in the schema."""
 
+    @override
     def to_asgi_response(self, *_: Any, **__: Any) -> Any:
         return self
 
@@ -48,6 +49,7 @@ class Handled(_Direct[T], Generic[T]):
     def __init__(self, handler: ASGIApp) -> None:
         self._handler = handler
 
+    @override
     def to_asgi_response(self, *_: Any, **__: Any) -> Any:
         return self._handler
 

@@ -8,7 +8,7 @@ import errno
 import gc
 import socket
 from collections.abc import AsyncIterator, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import uvicorn
 
@@ -114,13 +114,16 @@ class _Server(uvicorn.Server):
         self._expire_at = 0.0
 
     @contextlib.contextmanager
+    @override
     def capture_signals(self) -> Iterator[None]:
         yield
 
+    @override
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
         self.listening.set_result(None)
 
+    @override
     async def on_tick(self, counter: int) -> bool:
         now = asyncio.get_running_loop().time()
         if self._https is not None and now >= self._refresh_at:

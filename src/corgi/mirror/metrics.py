@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import override
 
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -26,6 +27,7 @@ class MirrorMetrics(Collector):
     def update(self, topics: Sequence[MirroredTopic]) -> None:
         self._topics = topics
 
+    @override
     def collect(self) -> Iterator[Metric]:
         totals = self._totals
         yield CounterMetricFamily("corgi_mirror_messages", "Messages that this process has copied.", totals.messages)

@@ -11,6 +11,7 @@ import select
 import threading
 import time
 from collections import deque
+from typing import override
 
 from corgi.base.limits import MIB
 
@@ -43,6 +44,7 @@ class BackgroundHandler(logging.Handler):
             "output_lines_dropped": self._dropped,
         }
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         try:
             line = self._encode(record)
@@ -56,11 +58,13 @@ class BackgroundHandler(logging.Handler):
             else:
                 self._queue(line)
 
+    @override
     def flush(self) -> None:
         """Wait until the lines are written, but not for a reader that has stopped."""
         with self._changed:
             self._changed.wait_for(lambda: not self._waiting_bytes, FLUSH_S)
 
+    @override
     def close(self) -> None:
         with self._changed:
             self._is_closed = True

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -66,6 +66,7 @@ class NodeCollector(Collector):
     def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
         self._samples = samples
 
+    @override
     def collect(self) -> Iterator[Metric]:
         """Yield the metric families. Called once per scrape."""
         families: dict[str, Metric] = {}
@@ -88,10 +89,12 @@ class _Stream(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
     def secured(self, certificate: str) -> None:
         self.certificate = certificate
 
+    @override
     def get_buffer(self, sizehint: int) -> memoryview:
         self._buffer = self._buffer or memoryview(bytearray(REQUEST_BYTES_MAX))
         return self._buffer
 
+    @override
     def buffer_updated(self, nbytes: int) -> None:
         self.data_received(bytes(self._buffer[:nbytes]))
 

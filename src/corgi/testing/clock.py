@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from typing import override
 
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import GroupId
@@ -62,6 +63,7 @@ class _Lagging(SteadyClock):
         super().__init__(0.0)
         self._lag_ms = lag_ms
 
+    @override
     def judge(self, clock: int, now_ms: int) -> int:
         return clock - self._lag_ms
 

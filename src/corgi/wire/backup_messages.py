@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import GROUPS_MAX
@@ -26,6 +26,7 @@ class TakeCut(WireRequest, frozen=True, array_like=True, gc=False):
     pause_ms: int = PAUSE_MS
     memory: bool = False
 
+    @override
     def check(self) -> None:
         check_range("pause_ms", self.pause_ms, 1, PAUSE_MS_MAX)
         _check_timeout(self)
@@ -74,6 +75,7 @@ class ReadCut(WireRequest, frozen=True, array_like=True, gc=False):
     offset: int = 0
     slots: tuple[Slot, ...] = ()
 
+    @override
     def check(self) -> None:
         check_range("cut", self.cut, 1, I64)
         check_range("group", self.group, 0, GROUPS_MAX - 1)
@@ -103,6 +105,7 @@ class ResumeRestored(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 107
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_timeout(self)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.jobs.job_results import BATCH_JOBS_MAX, TOKEN_CHARACTERS
@@ -20,6 +20,7 @@ class ReadBatch(WireRequest, frozen=True, array_like=True, gc=False):
     offset: Offset
     job: bytes
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the offset", self.offset, 0, I64 - 1)
@@ -52,6 +53,7 @@ class CancelBatchJobs(WireRequest, frozen=True, array_like=True, gc=False):
     positions: tuple[int, ...]
     by: str = ""
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of a batch's secret", len(self.secret), TOKEN_CHARACTERS, TOKEN_CHARACTERS)

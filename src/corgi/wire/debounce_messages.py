@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import TopicId
 from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
@@ -31,6 +31,7 @@ class SubmitDebounced(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0  # as in ``PublishLater``
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of the token", len(self.token), TOKEN_BYTES, TOKEN_BYTES)
@@ -39,6 +40,7 @@ class SubmitDebounced(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("delay_ms_max", self.delay_ms_max, -1, DUE_MS_MAX // 2)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import TopicId
 from corgi.base.jobs.declarations import FINGERPRINT_BYTES, TYPE_HASH_BYTES_MAX, Declaration
@@ -24,6 +24,7 @@ class Declare(WireRequest, frozen=True, array_like=True, gc=False):
     group: str
     declaration: Declaration
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("partition", self.partition, 0, 0)

@@ -5,7 +5,7 @@ Concurrent publishes of these kinds, and concurrent delayed ones, share a reques
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -55,6 +55,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
     def is_delayed(self) -> bool:
         return self.due_ms >= 0 or self.delay_ms >= 0
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of the token", len(self.token), TOKEN_BYTES, TOKEN_BYTES)
@@ -73,6 +74,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         if self.timer_name and (self.dedup_id or not self.is_delayed):
             raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)
 
@@ -108,6 +110,7 @@ class PublishEach(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0
 
+    @override
     def check(self) -> None:
         _check_items(self)
         for item in self.items:
@@ -116,6 +119,7 @@ class PublishEach(WireRequest, frozen=True, array_like=True, gc=False):
             if item.timer_name or item.settled_for is not None:
                 raise CorgiError("invalid-argument", "an item cannot have timer_name or settled_for")
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([item.length for item in self.items], payload)
 
@@ -140,9 +144,11 @@ class PublishEachLater(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0
 
+    @override
     def check(self) -> None:
         _check_items(self)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([item.length for item in self.items], payload)
 
@@ -171,6 +177,7 @@ class FreeDedupId(WireRequest, frozen=True, array_like=True, gc=False):
     holder: bytes | None = None
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of dedup_id", len(self.dedup_id), 1, DEDUP_ID_BYTES_MAX)

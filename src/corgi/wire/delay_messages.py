@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -32,6 +32,7 @@ class PublishLater(WireRequest, frozen=True, array_like=True, gc=False):
     not_before_ms: int = 0
     repeat_until_ms: int = 0  # in a late retry: the cluster's time until which it knows the first attempt
 
+    @override
     def check(self) -> None:
         _check_timer_id(self.id)
         check_partition(self.topic, self.partition)
@@ -40,6 +41,7 @@ class PublishLater(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("delay_ms", self.delay_ms, 0, DUE_MS_MAX // 2)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)
 
@@ -70,6 +72,7 @@ class CancelTimer(WireRequest, frozen=True, array_like=True, gc=False):
     offset: int = -1
     audited: bool = False
 
+    @override
     def check(self) -> None:
         _check_timer_id(self.id)
         check_range("offset", self.offset, -1, 2**63 - 1)
@@ -96,6 +99,7 @@ class ListTimers(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     after: bytes | None = None
 
+    @override
     def check(self) -> None:
         check_range("limit", self.most, 1, LISTED_MAX)
         check_range("the length of after", len(self.after or b""), 0, 2 * ID_BYTES_MAX)

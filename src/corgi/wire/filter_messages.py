@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.topics.filters import parse_filter
@@ -20,6 +20,7 @@ class SetFilter(WireRequest, frozen=True, array_like=True, gc=False):
     filter: str | None
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         if not 1 <= len(self.group) <= NAME_CHARS_MAX:
             raise CorgiError("invalid-argument", f"a group name must have 1 to {NAME_CHARS_MAX} characters")

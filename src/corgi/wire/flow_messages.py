@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
@@ -89,6 +89,7 @@ class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
     flows: tuple[FlowUpdate, ...]
     wait_ms: int = 0
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the number of flows", len(self.flows), 1, FLOWS_MAX)
@@ -136,11 +137,13 @@ class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
     handles: bool = False
     parents: tuple[Parent, ...] = ()
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         if any(one.topic != self.parent.topic for one in self.parents):
             raise CorgiError("invalid-argument", "the parents of one request must be in one topic")
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)
 
@@ -167,6 +170,7 @@ class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
     job: JobQuery
     entry: Entry
 
+    @override
     def check(self) -> None:
         AwaitJobs(self.topic, self.partition, (self.job,)).check()
         _check_token(self.job.token)
@@ -196,6 +200,7 @@ class ReadFlow(WireRequest, frozen=True, array_like=True, gc=False):
     wait_ms: int = 0
     is_idle: bool = False
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         _check_token(self.token)

@@ -5,7 +5,7 @@ A **unit** is the item of assignment: one slice of a partition. A partition that
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
@@ -68,6 +68,7 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
     skips_queues: bool = False
     out_of_order: bool = False
 
+    @override
     def check(self) -> None:
         _check_group(self.group)
         check_name("member", self.member)
@@ -147,6 +148,7 @@ class Commit(WireRequest, frozen=True, array_like=True, gc=False):
     entries: tuple[CommitEntry, ...]
     results: tuple[tuple[TopicId, int, int], ...] = ()
 
+    @override
     def check(self) -> None:
         _check_group(self.group)
         if len(self.member) > NAME_CHARS_MAX:
@@ -172,6 +174,7 @@ class Commit(WireRequest, frozen=True, array_like=True, gc=False):
             if entry.detail is not None:
                 check_commit_detail(entry.detail)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         for topic, partition, _ in self.results:
             check_partition(topic, partition)
@@ -195,6 +198,7 @@ class Cursors(WireRequest, frozen=True, array_like=True, gc=False):
     units: tuple[Unit, ...] | None = None
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_group(self.group)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
@@ -234,6 +238,7 @@ class ListGroups(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 18
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
@@ -262,6 +267,7 @@ class DescribeGroup(WireRequest, frozen=True, array_like=True, gc=False):
     group: str
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_group_request(self)
 
@@ -314,6 +320,7 @@ class DeleteGroup(WireRequest, frozen=True, array_like=True, gc=False):
     group: str
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_group_request(self)
 
@@ -331,6 +338,7 @@ class ListIdleGroups(WireRequest, frozen=True, array_like=True, gc=False):
     idle_ms: int
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("idle_ms", self.idle_ms, 1, I64)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
@@ -356,6 +364,7 @@ class DeleteIdleGroup(WireRequest, frozen=True, array_like=True, gc=False):
     idle_ms: int
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_group_request(self)
         check_range("idle_ms", self.idle_ms, 1, I64)
@@ -380,6 +389,7 @@ class ResetGroup(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     token: str = ""
 
+    @override
     def check(self) -> None:
         _check_group_request(self)
         check_text("token", self.token)
@@ -401,6 +411,7 @@ class Sessions(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 22
     group: str = ""
 
+    @override
     def check(self) -> None:
         check_text("group", self.group)
 

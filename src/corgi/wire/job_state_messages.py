@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import TopicId
 from corgi.base.mirroring.mirrors import ENTRIES_MAX
@@ -30,6 +30,7 @@ class ReadJobState(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     keep: tuple[tuple[TopicId, int, int], ...] = ()
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         check_range("group", self.group, 0, 2**16 - 1)
@@ -68,11 +69,13 @@ class WriteJobState(WireRequest, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[TopicId, int], ...]
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         check_range("number of partitions", len(self.partitions), 1, ENTRIES_MAX)
         for topic, partition in self.partitions:
             check_partition(topic, partition)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         """Accept any payload, because the handler decodes it."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -42,6 +42,7 @@ class LookUpKey(WireRequest, frozen=True, array_like=True, gc=False):
     seen: tuple[tuple[int, int], ...] | None = None
     after_transactions: bool = False
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of the key", len(self.key), 0, KEY_BYTES_MAX)
@@ -99,10 +100,12 @@ class PublishFirst(WireRequest, frozen=True, array_like=True, gc=False):
     length: int
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)
 

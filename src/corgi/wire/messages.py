@@ -7,7 +7,7 @@ and need a default. A reader skips fields that it does not know.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -101,12 +101,14 @@ class Produce(WireRequest, frozen=True, array_like=True, gc=False):
     results: bool = False
     grows: bool = False
 
+    @override
     def check(self) -> None:
         if not 0 <= self.acks <= ACKS_MAX:
             check_range("acks", self.acks, 0, ACKS_MAX)
         if not 0 <= self.timeout_ms <= TIMEOUT_MS_MAX:
             check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         total = 0
         for topic, partition, length in self.batches:
@@ -149,6 +151,7 @@ class Fetch(WireRequest, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[TopicId, int, Offset, int], ...]
     committed: bool = True
 
+    @override
     def check(self) -> None:
         check_range("wait_ms", self.wait_ms, 0, TIMEOUT_MS_MAX)
         check_range("bytes_min", self.bytes_min, 0, FRAME_BYTES_MAX)
@@ -185,6 +188,7 @@ class Subscribe(WireRequest, frozen=True, array_like=True, gc=False):
     member: str = ""
     committed: bool = True  # read-committed isolation
 
+    @override
     def check(self) -> None:
         check_range("subscription", self.subscription, 0, U32)
         check_partition(self.topic, self.partition)
@@ -207,6 +211,7 @@ class Credit(WireRequest, frozen=True, array_like=True, gc=False):
     REPLY_TYPE: ClassVar[int] = NO_REPLY
     grants: tuple[tuple[int, int], ...]
 
+    @override
     def check(self) -> None:
         for subscription, grant in self.grants:
             check_range("subscription", subscription, 0, U32)
@@ -217,6 +222,7 @@ class Unsubscribe(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 6
     subscription: int
 
+    @override
     def check(self) -> None:
         check_range("subscription", self.subscription, 0, U32)
 
@@ -239,6 +245,7 @@ class Metadata(WireRequest, frozen=True, array_like=True, gc=False):
     watch: bool = False
     confirm: bool = False
 
+    @override
     def check(self) -> None:
         for name in self.topics or ():
             check_text("topic name", name)
@@ -307,6 +314,7 @@ class CreateTopic(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     kafka_texts: dict[str, str | None] = msgspec.field(default_factory=dict)  # see ``AlterTopic``
 
+    @override
     def check(self) -> None:
         check_text("topic name", self.name)
         check_text("colocate_with", self.colocate_with)
@@ -331,6 +339,7 @@ class AlterTopic(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     kafka_texts: dict[str, str | None] = msgspec.field(default_factory=dict)
 
+    @override
     def check(self) -> None:
         check_text("topic name", self.name)
         check_range("partitions", self.partitions, 0, PARTITIONS_MAX)
@@ -352,6 +361,7 @@ class DeleteTopic(WireRequest, frozen=True, array_like=True, gc=False):
     copy: int = 0
     followed_by: tuple[str, ...] = ()
 
+    @override
     def check(self) -> None:
         check_range("followed_by", len(self.followed_by), 0, FOLLOWING_DELETIONS_MAX)
         for name in (self.name, *self.followed_by):
@@ -378,6 +388,7 @@ class ListOffsets(WireRequest, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[TopicId, int, int], ...]
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         for topic, partition, timestamp in self.partitions:
@@ -402,6 +413,7 @@ class DeleteRecords(WireRequest, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[TopicId, int, int], ...]
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         for topic, partition, offset in self.partitions:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -29,6 +29,7 @@ class WriteMirror(WireRequest, frozen=True, array_like=True, gc=False):
     entries: tuple[MirrorEntry, ...]
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         check_range("number of entries", len(self.entries), 1, ENTRIES_MAX)
@@ -38,6 +39,7 @@ class WriteMirror(WireRequest, frozen=True, array_like=True, gc=False):
             if entry.report is not None:
                 check_range("size of a report", len(msgspec.msgpack.encode(entry.report)), 0, REPORT_BYTES_MAX)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         total = sum(entry.length for entry in self.entries)
         if total != len(payload):
@@ -63,6 +65,7 @@ class DescribeMirror(WireRequest, frozen=True, array_like=True, gc=False):
     reports: bool = False
     handovers: bool = False
 
+    @override
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         check_range("number of partitions", len(self.partitions), 1, ENTRIES_MAX)

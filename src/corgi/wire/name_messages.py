@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -23,6 +23,7 @@ class FindName(WireRequest, frozen=True, array_like=True, gc=False):
     partition: int
     name: str
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of a job's name", len(self.name), 1, JOB_NAME_CHARACTERS_MAX)
@@ -57,6 +58,7 @@ class ClaimName(WireRequest, frozen=True, array_like=True, gc=False):
     due_ms: int = -1
     delay_ms: int = -1
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of a job's name", len(self.name), 1, JOB_NAME_CHARACTERS_MAX)
@@ -66,6 +68,7 @@ class ClaimName(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("due_ms", self.due_ms, -1, DUE_MS_MAX)
         check_range("delay_ms", self.delay_ms, -1, DUE_MS_MAX // 2)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         if bool(payload) != (self.step == "submit"):
             raise CorgiError("invalid-argument", 'a job belongs in the payload of the step "submit", and of no other')

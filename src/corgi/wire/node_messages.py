@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import msgspec
 
@@ -24,6 +24,7 @@ class ListNodes(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     drain: tuple[NodeId, ...] = ()
 
+    @override
     def check(self) -> None:
         check_range("nodes to drain", len(self.drain), 0, NODES_MAX)
         _check_timeout(self)
@@ -94,6 +95,7 @@ class InviteNode(WireRequest, frozen=True, array_like=True, gc=False):
     count: int = 1
     replaces: NodeId = NodeId(0)
 
+    @override
     def check(self) -> None:
         if len(self.digest) != 64 or not set(self.digest) <= set("0123456789abcdef"):
             raise CorgiError("invalid-argument", "the digest of a join token must be a SHA-256 of 64 hex digits")
@@ -123,6 +125,7 @@ class JoinCluster(WireRequest, frozen=True, array_like=True, gc=False):
     kafka: dict[str, HostPort] = msgspec.field(default_factory=dict)
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         for host, port in (self.place, self.advertised, *self.kafka.values()):
             check_range("port", port, 1, 65535)
@@ -173,6 +176,7 @@ class DrainNode(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     force: bool = False
 
+    @override
     def check(self) -> None:
         _check_node(self)
 
@@ -185,6 +189,7 @@ class RemoveNode(WireRequest, frozen=True, array_like=True, gc=False):
     node: NodeId
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_node(self)
 
@@ -197,6 +202,7 @@ class SetReplicas(WireRequest, frozen=True, array_like=True, gc=False):
     replicas: int
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("replicas", self.replicas, 1, REPLICAS_MAX - 1)
         _check_timeout(self)
@@ -210,6 +216,7 @@ class SetGroups(WireRequest, frozen=True, array_like=True, gc=False):
     groups: int
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("groups", self.groups, 1, GROUPS_MAX)
         _check_timeout(self)
@@ -223,6 +230,7 @@ class PauseMoves(WireRequest, frozen=True, array_like=True, gc=False):
     paused: bool
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_timeout(self)
 
@@ -235,6 +243,7 @@ class ConfigureCluster(WireRequest, frozen=True, array_like=True, gc=False):
     changes: dict[str, str | None]
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_timeout(self)
 

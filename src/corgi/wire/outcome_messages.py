@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.jobs.job_results import TOKEN_CHARACTERS
@@ -59,6 +59,7 @@ class AwaitJobs(WireRequest, frozen=True, array_like=True, gc=False):
     wait_ms: int = 0
     values: bool = True
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the number of jobs", len(self.jobs), 1, JOBS_MAX)
@@ -122,6 +123,7 @@ class CancelSubmittedJob(WireRequest, frozen=True, array_like=True, gc=False):
     token: bytes
     by: str = ""
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the offset", self.offset, 0, I64 - 1)
@@ -145,6 +147,7 @@ class ContinueJob(WireRequest, frozen=True, array_like=True, gc=False):
     offset: Offset
     job: bytes
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the offset", self.offset, 0, I64 - 1)
@@ -165,6 +168,7 @@ class RecordJobs(WireRequest, frozen=True, array_like=True, gc=False):
     partition: int
     jobs: tuple[bytes, ...]
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the number of jobs", len(self.jobs), 1, RECORDED_MAX)
@@ -192,6 +196,7 @@ class ClaimBatchId(WireRequest, frozen=True, array_like=True, gc=False):
     token: bytes = b""
     offset: int = -1
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of dedup_id", len(self.dedup_id), 1, DEDUP_ID_BYTES_MAX)

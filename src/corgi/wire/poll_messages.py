@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId
 from corgi.wire.group_bounds import NAME_CHARS_MAX
@@ -38,6 +38,7 @@ class Poll(WireRequest, frozen=True, array_like=True, gc=False):
     unordered: bool = False
     attempts: int = 0
 
+    @override
     def check(self) -> None:
         _check_call(self)
         check_range("limit", self.limit, 0, POLLED_MAX)
@@ -67,6 +68,7 @@ class EndPoll(WireRequest, frozen=True, array_like=True, gc=False):
     call: int
     holder: str = ""
 
+    @override
     def check(self) -> None:
         _check_call(self)
 

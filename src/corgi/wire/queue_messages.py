@@ -6,7 +6,7 @@ specific queue. The leader leases each message to one worker, and each queue to 
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
@@ -90,6 +90,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     declaration: Declaration | None = None
     resets: int = -1
 
+    @override
     def check(self) -> None:
         if self.declaration is not None:
             check_declaration(self.declaration)
@@ -198,6 +199,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     postponement_ids: tuple[tuple[Offset, int], ...] = ()
     waits: tuple[Offset, ...] = ()
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         _check_group(self.group)
@@ -243,6 +245,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         if bool(self.attempts_max) != (self.mode == Mode.RECEIPTS):
             raise CorgiError("invalid-argument", "attempts_max is required with receipts, and not allowed without")
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([length for _, _, length in self.results], payload)
 
@@ -271,6 +274,7 @@ class StopWork(WireRequest, frozen=True, array_like=True, gc=False):
     numbers: tuple[int, ...]
     spent: tuple[int, ...] | None = None
 
+    @override
     def check(self) -> None:
         _check_numbers(self)
 
@@ -303,6 +307,7 @@ class StillWorking(WireRequest, frozen=True, array_like=True, gc=False):
     ages: tuple[tuple[int, Offset, int], ...] = ()
     continuing: tuple[tuple[int, tuple[Continuing, ...]], ...] = ()
 
+    @override
     def check(self) -> None:
         _check_numbers(self)
         check_range("numbers", len(self.whole) + len(self.asleep), 0, NUMBERS_MAX)
@@ -338,6 +343,7 @@ class FindQueues(WireRequest, frozen=True, array_like=True, gc=False):
     after: bytes | None = None
     stored: bool = False
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         _check_group(self.group)
@@ -386,6 +392,7 @@ class FindHotQueues(WireRequest, frozen=True, array_like=True, gc=False):
     partition: int
     most: int = 20
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("queues wanted", self.most, 1, HOT_MAX)
@@ -425,6 +432,7 @@ class CountQueues(WireRequest, frozen=True, array_like=True, gc=False):
     list_from: int = -1
     succeeded: bool = False
 
+    @override
     def check(self) -> None:
         _check_consumers(self)
 
@@ -474,6 +482,7 @@ class PurgeQueues(WireRequest, frozen=True, array_like=True, gc=False):
     by: str = ""
     leased: bool = False
 
+    @override
     def check(self) -> None:
         _check_consumers(self)
         check_range("before", self.before, -1, I64)
@@ -502,6 +511,7 @@ class ControlQueues(WireRequest, frozen=True, array_like=True, gc=False):
     by: str = ""
     origin: Origin = Origin.UNKNOWN
 
+    @override
     def check(self) -> None:
         _check_consumers(self)
         check_change(self.change)
@@ -524,6 +534,7 @@ class LimitKey(WireRequest, frozen=True, array_like=True, gc=False):
     change: OwnLimitsChange
     by: str = ""
 
+    @override
     def check(self) -> None:
         _check_consumers(self)
         check_own_limits(self.change)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FRAME_BYTES_MAX, HEADER_BYTES_MAX, HELLO_BYTES_MAX, KIB
@@ -164,6 +165,7 @@ class Receiver(Receiving):
             self._buffer, self._view = None, memoryview(b"")
             self._fail(self._need, 0)
 
+    @override
     def _cut(self, end: int) -> list[Frame]:
         """Copy out the complete frames in the scratch's first ``end`` bytes, and save a partial last one."""
         frames: list[Frame] = []
@@ -195,6 +197,7 @@ class Receiver(Receiving):
             self._keep(at, end)
         return frames
 
+    @override
     def _whole(self, view: memoryview) -> Frame:
         _, correlation, header_bytes, kind, _, _ = FRAME.unpack_from(view)
         body = FRAME_BYTES + header_bytes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.auth.directory import Owner
 from corgi.base.errors import CorgiError
@@ -33,6 +33,7 @@ class ChangeSchedule(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     origin: Origin = Origin.UNKNOWN
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_schedule_name(self.name)
@@ -43,6 +44,7 @@ class ChangeSchedule(WireRequest, frozen=True, array_like=True, gc=False):
         if self.missed not in MISSED:
             raise CorgiError("invalid-argument", f"missed must be once, all or skip, not {self.missed[:40]!r}")
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         if self.length:
             check_batches([self.length], payload)
@@ -59,6 +61,7 @@ class ListSchedules(WireRequest, frozen=True, array_like=True, gc=False):
     limit: int = 1_000
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("limit", self.limit, 1, LISTED_MAX)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import GroupId, TopicId
 from corgi.wire.messages import WireMessage, WireRequest
@@ -19,6 +19,7 @@ class DescribeSizes(WireRequest, frozen=True, array_like=True, gc=False):
     topics: tuple[TopicId, ...]
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_range("group", self.group, 0, U32)
         check_count("topics", len(self.topics), TOPICS_MAX)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId
 from corgi.wire.messages import ACKS_MAX, Produce, WireMessage, WireRequest
@@ -18,6 +18,7 @@ class Spool(WireRequest, frozen=True, array_like=True, gc=False):
     batches: tuple[tuple[TopicId, int, int], ...]
     placed: bool = False
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         Produce(ACKS_MAX, 0, self.batches).check_payload(payload)
 

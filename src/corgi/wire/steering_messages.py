@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
@@ -37,6 +37,7 @@ class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     exact: str = ""
     among: tuple[Offset, ...] = ()
 
+    @override
     def check(self) -> None:
         _check_jobs(self, self.first)
         check_range("limit", self.limit, 1, FOUND_MAX)
@@ -89,6 +90,7 @@ class ListWorkers(WireRequest, frozen=True, array_like=True, gc=False):
     after: str = ""
     limit: int = 100
 
+    @override
     def check(self) -> None:
         _check_jobs(self, Offset(0), self.after)
         check_range("limit", self.limit, 1, FOUND_MAX)
@@ -121,6 +123,7 @@ class CheckTimers(WireRequest, frozen=True, array_like=True, gc=False):
     group: str
     ids: tuple[bytes, ...]
 
+    @override
     def check(self) -> None:
         _check_jobs(self, Offset(0))
         check_range("the number of timers", len(self.ids), 1, FOUND_MAX)
@@ -150,6 +153,7 @@ class CancelJob(WireRequest, frozen=True, array_like=True, gc=False):
     by: str = ""
     job: bytes = b""
 
+    @override
     def check(self) -> None:
         _check_jobs(self, self.offset, self.by)
         check_range("the length of a token", len(self.token), 1, TOKEN_BYTES_MAX)
@@ -183,6 +187,7 @@ class CancelTasks(WireRequest, frozen=True, array_like=True, gc=False):
     after: bytes = b""
     by: str = ""
 
+    @override
     def check(self) -> None:
         _check_jobs(self, self.first, self.by)
         check_range("the length of a task's name", len(self.name), 1, TASK_NAME_BYTES_MAX)
@@ -210,6 +215,7 @@ class CheckNotices(WireRequest, frozen=True, array_like=True, gc=False):
     topic: TopicId
     group: str
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, 0)
         check_range("the length of a consumer group's name", len(self.group), 1, NAME_CHARS_MAX)
@@ -240,6 +246,7 @@ class ExpediteJobs(WireRequest, frozen=True, array_like=True, gc=False):
     by: str = ""
     exact: str = ""
 
+    @override
     def check(self) -> None:
         _check_jobs(self, self.first, self.by)
         _check_exact(self.exact)
@@ -271,6 +278,7 @@ class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
     group: str = ""
     token: bytes = b""
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of a timer's id", len(self.id or b""), 0, TIMER_ID_BYTES_MAX)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from enum import IntEnum
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.batches.objects import FIRST_OBJECT, LOCATION_PATTERN
 from corgi.base.errors import CorgiError
@@ -28,6 +28,7 @@ class DescribeStore(WireRequest, frozen=True, array_like=True, gc=False):
     ticket: int = 0
     checksums: bool = False
 
+    @override
     def check(self) -> None:
         check_range("group", self.group, 0, GROUPS_MAX - 1)
         check_range("ticket", self.ticket, 0, I64)
@@ -98,6 +99,7 @@ class ChangeStore(WireRequest, frozen=True, array_like=True, gc=False):
     objects: tuple[Slot, ...] = ()
     location: str = ""
 
+    @override
     def check(self) -> None:
         check_range("group", self.group, 0, GROUPS_MAX - 1)
         check_range("action", self.action, min(StoreAction), max(StoreAction))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -53,6 +53,7 @@ class PublishTogether(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0  # as in ``PublishLater``
 
+    @override
     def check(self) -> None:
         check_range("the length of the token", len(self.token), TOKEN_BYTES, TOKEN_BYTES)
         check_range("the number of batches and timers", len(self.batches), 1, BATCHES_MAX)
@@ -63,6 +64,7 @@ class PublishTogether(WireRequest, frozen=True, array_like=True, gc=False):
         if len(set(names)) < len(names):
             raise CorgiError("invalid-argument", "two messages of a transaction have the same timer_id")
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([batch.length for batch in self.batches], payload)
 

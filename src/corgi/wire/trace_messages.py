@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
@@ -53,6 +53,7 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     ending: str = ""
     sent: bool = False
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("limit", self.limit, 1, FOUND_MAX)
@@ -133,6 +134,7 @@ class TraceMessages(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     traceback_of: str = ""
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the number of offsets", len(self.offsets), 1, TRACED_MAX)
@@ -166,6 +168,7 @@ class RecordTrace(WireRequest, frozen=True, array_like=True, gc=False):
     slice: int = 0
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of id", len(self.id), 1, NAME_CHARACTERS_MAX)
@@ -198,6 +201,7 @@ class ReadEvents(WireRequest, frozen=True, array_like=True, gc=False):
     cursor: bytes = b""
     follow: bool = False
 
+    @override
     def check(self) -> None:
         check_partition(CHECKPOINTS, self.partition)
         check_range("since_ms", self.since_ms, -1, I64)

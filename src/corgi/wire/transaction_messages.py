@@ -5,7 +5,7 @@ Any node can handle any of them: decisions are stored in the log, and each write
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
@@ -37,6 +37,7 @@ class InitTransactions(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     client: str = ""
 
+    @override
     def check(self) -> None:
         check_name("transactional name", self.name)
         _check_timeout(self.timeout_ms)
@@ -116,6 +117,7 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     acknowledgements: tuple[Acknowledgement, ...] = ()
     lease_ms: int = 0
 
+    @override
     def check(self) -> None:
         _check_producer(self)
         check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
@@ -144,6 +146,7 @@ class EndTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     commit: bool
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_producer(self)
 
@@ -170,6 +173,7 @@ class Prepare(WireRequest, frozen=True, array_like=True, gc=False):
     check_limit: int = 15
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_name("prepared message", self.id)
         check_name("producer", self.producer)
@@ -178,6 +182,7 @@ class Prepare(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("check_limit", self.check_limit, 0, CHECK_LIMIT_MAX)
         _check_timeout(self.timeout_ms)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([self.length], payload)
 
@@ -198,6 +203,7 @@ class Settle(WireRequest, frozen=True, array_like=True, gc=False):
     commit: bool
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         check_name("prepared message", self.id)
         check_partition(self.topic, self.partition)
@@ -220,6 +226,7 @@ class Watch(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 28
     producers: tuple[str, ...]
 
+    @override
     def check(self) -> None:
         check_count("producers", len(self.producers), WATCHED_MAX)
         for name in self.producers:
@@ -236,6 +243,7 @@ class ListTransactions(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 29
     timeout_ms: int = 10_000
 
+    @override
     def check(self) -> None:
         _check_timeout(self.timeout_ms)
 
@@ -279,6 +287,7 @@ class Atomic(WireRequest, frozen=True, array_like=True, gc=False):
     producer_id: int = -1
     producer_epoch: int = -1
 
+    @override
     def check(self) -> None:
         _check_timeout(self.timeout_ms)
         if not self.batches and not self.checkpoints:
@@ -290,6 +299,7 @@ class Atomic(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("producer epoch", self.producer_epoch, -1, EPOCH_MAX)
         _check_checkpoints(self.checkpoints)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([length for _, _, length in self.batches], payload)
 
@@ -322,6 +332,7 @@ class Transact(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     acknowledgements: tuple[Acknowledgement, ...] = ()
 
+    @override
     def check(self) -> None:
         _check_producer(self)
         check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
@@ -335,6 +346,7 @@ class Transact(WireRequest, frozen=True, array_like=True, gc=False):
         _check_checkpoints(self.checkpoints)
         _check_acknowledgements(self.acknowledgements)
 
+    @override
     def check_payload(self, payload: memoryview) -> None:
         check_batches([length for _, _, length in self.batches], payload)
 

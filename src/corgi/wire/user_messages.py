@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
 
@@ -19,6 +19,7 @@ class Login(WireRequest, frozen=True, array_like=True, gc=False):
     mechanism: str
     data: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return "Login(...)"  # keep the token out of logs
 

@@ -16,7 +16,7 @@ import hmac
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.errors import CorgiError
 
@@ -68,10 +68,12 @@ class Credential:
     server_key: bytes
     old: Credential | None = None
 
+    @override
     def __str__(self) -> str:
         salt, stored, server = (base64.b64encode(one).decode() for one in (self.salt, self.stored_key, self.server_key))
         return f"{self.mechanism}${self.iterations}:{salt}${stored}:{server}"
 
+    @override
     def __repr__(self) -> str:
         return f"<{self.mechanism} credential>"  # keep the keys out of logs
 

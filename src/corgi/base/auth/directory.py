@@ -6,7 +6,7 @@ ever added at the end. No record holds a password or a token, only values derive
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, override
 
 import msgspec
 
@@ -68,6 +68,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return whether a user of the same name in ``source`` may replace this one."""
         return not self.admin if self.origin is None else self.origin.source == source
 
+    @override
     def __repr__(self) -> str:
         return f"<user {self.name!r}>"  # keep the credentials out of logs
 
@@ -151,6 +152,7 @@ class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rules: tuple[RuleRecord, ...] = ()
     token: TokenRecord | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"<{self.action} {self.user!r}>"  # keep the credentials out of logs
 
@@ -203,6 +205,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True):
     forgotten: int = 0
     followed: dict[str, Followed] = {}
 
+    @override
     def __repr__(self) -> str:
         return f"<directory, version {self.version}>"
 

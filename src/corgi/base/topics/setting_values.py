@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from typing import override
 
 import msgspec
 
@@ -53,14 +54,17 @@ class Number(Values):
     unlimited: bool = False
     argument_type = "int | str"
 
+    @override
     def describe(self) -> str:
         also = f", or {UNLIMITED} for no limit" if self.unlimited else ""
         return f"a whole number from {self.low} to {self.high}{also}"
 
+    @override
     def accepts(self, text: str) -> bool:
         value = integer(text)
         return value is not None and (self.low <= value <= self.high or (self.unlimited and value == UNLIMITED))
 
+    @override
     def read(self, text: str) -> int | None:
         value = integer(text)
         return None if value is None or value < self.low else value
@@ -69,12 +73,15 @@ class Number(Values):
 class Ratio(Values):
     argument_type = "float | str"
 
+    @override
     def describe(self) -> str:
         return "a number from 0 to 1, such as 0.25"
 
+    @override
     def accepts(self, text: str) -> bool:
         return self.read(text) is not None
 
+    @override
     def read(self, text: str) -> float | None:
         whole, _, digits = text.partition(".")
         if whole not in ("0", "1") or len(digits) > _RATIO_DIGITS_MAX or (digits and not _are_digits(digits)):
@@ -87,9 +94,11 @@ class OneOf(Values):
     def __init__(self, *words: str) -> None:
         self._words = words
 
+    @override
     def describe(self) -> str:
         return f"{', '.join(self._words[:-1])} or {self._words[-1]}"
 
+    @override
     def accepts(self, text: str) -> bool:
         return text in self._words
 
@@ -100,17 +109,21 @@ class Flag(OneOf):
     def __init__(self) -> None:
         super().__init__("true", "false")
 
+    @override
     def read(self, text: str) -> bool:
         return text == "true"
 
 
 class TrueOrUnset(Values):
+    @override
     def describe(self) -> str:
         return "true or unset"
 
+    @override
     def accepts(self, text: str) -> bool:
         return text == "true"
 
+    @override
     def read(self, text: str) -> bool:
         return True
 
@@ -121,9 +134,11 @@ class Text(Values):
 
     characters_max: int | None = None
 
+    @override
     def describe(self) -> str:
         return "text" if self.characters_max is None else f"text of at most {self.characters_max} characters"
 
+    @override
     def accepts(self, text: str) -> bool:
         return self.characters_max is None or len(text) <= self.characters_max
 
@@ -131,6 +146,7 @@ class Text(Values):
 class LimitAsText(Text):
     """A limit that earlier releases stored without checking it. Anything but a number from 0 means no limit."""
 
+    @override
     def read(self, text: str) -> int:
         value = integer(text)
         return UNLIMITED if value is None or value < 0 else value
@@ -139,14 +155,17 @@ class LimitAsText(Text):
 class FlagAsText(Text):
     """A flag that earlier releases stored without checking it."""
 
+    @override
     def read(self, text: str) -> bool:
         return text.lower() == "true"
 
 
 class TopicName(Text):
+    @override
     def describe(self) -> str:
         return "a topic name"
 
+    @override
     def check(self, key: str, text: str) -> None:
         """Raise CorgiError "invalid-topic-name" unless a topic may have this name."""
         check_topic_name(text)
@@ -157,15 +176,18 @@ class GroupNames(Values):
 
     argument_type = "Sequence[str] | str"
 
+    @override
     def describe(self) -> str:
         return f"1 to {CLEANUP_GROUPS_MAX} consumer group names, separated by commas or as a JSON array"
 
+    @override
     def accepts(self, text: str) -> bool:
         if len(text) > 8 * CLEANUP_GROUPS_MAX * _GROUP_NAME_MAX:
             return False
         names = self.read(text)
         return 1 <= len(names) <= CLEANUP_GROUPS_MAX and all(1 <= len(name) <= _GROUP_NAME_MAX for name in names)
 
+    @override
     def read(self, text: str) -> tuple[str, ...]:
         if not text.startswith("["):
             return tuple([name.strip() for name in text.split(",")])

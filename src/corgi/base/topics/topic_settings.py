@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar, override
 
 from corgi.base import levels
 from corgi.base.batches.batch import HEADER_BYTES
@@ -130,9 +130,11 @@ def _setting(
 class _BatchBytes(Number):
     """Also accepts the size that is reserved for dead letters. ``check_letter_limit`` restricts it to them."""
 
+    @override
     def accepts(self, text: str) -> bool:
         return integer(text) == LARGE_LETTER_BYTES_MAX or super().accepts(text)
 
+    @override
     def read(self, text: str) -> int | None:
         return integer(text) if self.accepts(text) else None
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
@@ -60,9 +61,11 @@ class Backups(Service):
         self._reads = 0
         self.busy = False
 
+    @override
     def discard(self) -> None:
         self._reads = 0
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {
             "backup_exports": len(self._exports.open),

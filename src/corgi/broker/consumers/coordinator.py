@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from typing import override
 
 from msgspec.structs import replace
 
@@ -176,6 +177,7 @@ class Coordinator(Service):
 
     # -- events --------------------------------------------------------------------------------------------------------
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         """Replan the groups that subscribe to these topics, whose definition or open partitions have changed."""
         changed = frozenset(names)
@@ -185,6 +187,7 @@ class Coordinator(Service):
                     group.forget_units()
                     self._mark(term, name)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         now = self._host.clock.now()
         for name in self._clients.pop(client, ()):
@@ -193,6 +196,7 @@ class Coordinator(Service):
             if group is not None:
                 group.session_closed(client, now)
 
+    @override
     def advance(self, now: float) -> None:
         """Expire sessions and retry failed operations."""
         if now < self._check_at:
@@ -218,6 +222,7 @@ class Coordinator(Service):
                     del term.groups[group.name]  # ``_group`` reads it from its record again
         del self._unchecked[-GROUPS_PER_CHECK:]
 
+    @override
     def next_deadline(self) -> float | None:
         """Return when ``advance`` and ``flush`` are next due, or None if this node coordinates nothing."""
         deadline = None
@@ -228,9 +233,11 @@ class Coordinator(Service):
                 deadline = self._check_at
         return deadline
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"group_turn_max_s": self.turn_max_s}
 
+    @override
     def flush(self) -> None:
         """Drive the changed groups at the end of an iteration. Those beyond the time budget wait for the next one."""
         if not self._terms.current:

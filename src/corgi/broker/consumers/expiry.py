@@ -9,6 +9,7 @@ Only a term removes dead members, so a new leader also begins one for the stored
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
@@ -55,6 +56,7 @@ class GroupExpiry(Service):
         self._records: dict[str, consumer_groups.StoredGroup] = {}  # at the last scan
         self._searched: dict[GroupId, tuple[int, int]] = {}  # the ballot and the number of records at the last search
 
+    @override
     def advance(self, now: float) -> None:
         for group in self._host.groups:
             if group.machine.consumer_groups.deletion_fences and group.replica.leading:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
@@ -222,6 +222,7 @@ class ShareGroups(Service):
         for name in [name for name, group in self._groups.items() if group.term is term]:
             del self._groups[name]
 
+    @override
     def advance(self, now: float) -> None:
         if now < self._check_at or not self._rosters:
             return
@@ -232,6 +233,7 @@ class ShareGroups(Service):
                 self._remove(group.name, member.name)
         self._rosters.advance(now)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if self._rosters else None
 

@@ -7,6 +7,7 @@ other nodes, each scrape of the metrics queries it for the next one.
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import override
 
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.queries import STARTED, started_in
@@ -38,9 +39,11 @@ class StartedGroups(Service):
         self.wake()
         return self._reported.get(number, ())
 
+    @override
     def next_deadline(self) -> float | None:
         return self._host.clock.now() if self._wanted else None
 
+    @override
     def advance(self, now: float) -> None:
         if self._wanted:
             wanted, self._wanted = self._wanted, {}

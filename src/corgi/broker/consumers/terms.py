@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
@@ -305,11 +305,13 @@ class Terms(Service):
 
     # -- events --------------------------------------------------------------------------------------------------------
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         term = self.current.get(group.id)
         if term is not None and not self._is_current(term):
             self.end(term)
 
+    @override
     def advance(self, now: float) -> None:
         """End terms whose ballot is over, and terms whose skipped Paxos groups have recovered."""
         for term in self.all():
@@ -320,11 +322,13 @@ class Terms(Service):
                 for number in term.unseen:
                     self._host.driver.spawn(self._end_if_recovered(term, number))
 
+    @override
     def discard(self) -> None:
         """End all terms. The members find their coordinator again, as after a change of leader."""
         for term in self.all():
             self.end(term)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for term in self.current.values():
             if term.waiting:

@@ -10,6 +10,7 @@ Invariant: a deduplication entry for the request is part of the command, so a la
 from __future__ import annotations
 
 from hashlib import blake2b
+from typing import override
 
 from corgi.base import levels
 from corgi.base.auth.access import Operation
@@ -88,6 +89,7 @@ class Debouncing(Service):
                 del self._last_turns[key]
             turn.finish()
 
+    @override
     def discard(self) -> None:
         self._last_turns.clear()
 

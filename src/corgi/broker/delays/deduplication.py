@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
+from typing import override
 
 from corgi.base.auth.access import Operation
 from corgi.base.batches.compiled_codec import DecodedRecord
@@ -247,6 +248,7 @@ class Deduplication(Service):
         await write(self._host, route.group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.GUARDED)
         return FreeDedupIdReply(OK)
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.is_serving])}
 

@@ -16,6 +16,7 @@ Invariant: one command per Paxos group is in flight, so a retry cannot be overta
 from __future__ import annotations
 
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, DISK_FULL, TOPIC_FROZEN, UNSETTLED, CorgiError
@@ -80,11 +81,13 @@ class Release(Service):
         self._set_aside: set[TopicId] = set()  # all timers of such a topic wait, which keeps their order
         self._released = self._late_ms = 0
 
+    @override
     def attach(self, wake: Wake) -> None:
         self.wake = self._scheduler.wake = wake
 
     # -- events -------------------------------------------------------------------------------------------------------
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         if group.machine.schedules.changed:
             self._scheduler.changed(group)
@@ -109,6 +112,7 @@ class Release(Service):
         else:
             term.schedule.add(added)
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         self._terms.pop(group.id, None)
         if group.machine.backups.paused:
@@ -117,6 +121,7 @@ class Release(Service):
             self._terms[group.id] = _Term(self._host.clock.now() + TAKEOVER_DELAY_S)
             self._splitter.plan(group)
 
+    @override
     def discard(self) -> None:
         self._terms.clear()
 
@@ -129,6 +134,7 @@ class Release(Service):
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
+    @override
     def next_deadline(self) -> float | None:
         if not self._terms and not self._scheduler.heap:
             return None
@@ -146,6 +152,7 @@ class Release(Service):
                 times.append(max(term.not_before, now + wait_s))
         return min(times, default=None)
 
+    @override
     def advance(self, now: float) -> None:
         if self._scheduler.heap:
             self._scheduler.fire_due(self._host.timekeeper.confirmed_ms())
@@ -267,9 +274,11 @@ class Release(Service):
         )
         self._host.submit(group.id, CommandKind.DATA, body, decided, timeout_s=SUBMIT_TIMEOUT_S)
 
+    @override
     def sums(self) -> dict[str, float]:
         return {"timers_released": float(self._released)}
 
+    @override
     def gauges(self) -> dict[str, float]:
         pending = sum(len(group.machine.timers.by_id) for group in self._host.groups if group.is_serving)
         return {"timers": float(pending), "timers_late_max_ms": float(self._late_ms)}

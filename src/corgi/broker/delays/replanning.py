@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from math import inf
+from typing import override
 
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
@@ -36,6 +37,7 @@ class Replanning(Service):
         self._watch = host.changes.watch()
         self._check_at = 0.0
 
+    @override
     def advance(self, now: float) -> None:
         if now < self._check_at:
             return
@@ -46,6 +48,7 @@ class Replanning(Service):
                 self._running.add(group.id)
                 self._host.steps.run(self._review(group))
 
+    @override
     def discard(self) -> None:
         self._reviewed.clear()
         self._running.clear()

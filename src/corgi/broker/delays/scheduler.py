@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 from heapq import heapify, heappop, heappush
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 from corgi.base.auth.directory import Owner
 from corgi.base.cluster.command import CommandKind, encode_data
@@ -80,6 +80,7 @@ class Scheduler(Service):
         for key in changed:
             self._plan(_Key(group.id, key))
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         if group.is_serving and group.replica.leading:
             for key in group.machine.schedules.by_key:
@@ -108,11 +109,13 @@ class Scheduler(Service):
         subject = Subject(Kind.TOPIC, f"schedule {name!r}", topic=topic)
         Scope(self._host.scopes, subject, restart=partial(self._plan, key)).fail(error)
 
+    @override
     def discard(self) -> None:
         self._due.clear()
         self.heap.clear()
         self._in_flight.clear()
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {
             "schedules": sum([len(group.machine.schedules.by_key) for group in self._host.groups if group.is_serving])

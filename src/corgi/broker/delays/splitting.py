@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
@@ -45,9 +46,11 @@ class Splitter(Service):
             self._due[group.id] = self._host.clock.now() + START_DELAY_S
             self.wake()
 
+    @override
     def next_deadline(self) -> float | None:
         return min(self._due.values(), default=None)
 
+    @override
     def advance(self, now: float) -> None:
         for number in [number for number, time in self._due.items() if time <= now]:
             if number in self._running:

@@ -18,6 +18,7 @@ Safety does not depend on this. A node that is silent but not yet suspected dela
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from typing import override
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S
@@ -80,10 +81,12 @@ class LivenessChecks(Service):
         self._waiters.append(waiter)
         self.wake()
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         if self._waiters:
             self._waiters = [waiter for waiter in self._waiters if waiter.client is not client]
 
+    @override
     def advance(self, now: float) -> None:
         """Release the waiters whose nodes have answered or whose deadline has passed."""
         if not self._waiters or now < self._check_at:
@@ -96,6 +99,7 @@ class LivenessChecks(Service):
             else:
                 self._waiters.append(waiter)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if self._waiters else None
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.support.tuples import new
@@ -29,6 +31,7 @@ class KafkaReceiver(Receiving):
         self.bytes_max = bytes_max
         self.bytes_min = bytes_min
 
+    @override
     def _cut(self, end: int) -> list[Frame]:
         frames: list[Frame] = []
         scratch = self._scratch
@@ -48,10 +51,12 @@ class KafkaReceiver(Receiving):
             self._remember(at, end, need)
         return frames
 
+    @override
     def _buffer_limit(self, arrived: int) -> int:
         room = super()._buffer_limit(arrived)
         return room if arrived >= MODEST_BYTES else min(room, MODEST_BYTES)
 
+    @override
     def _whole(self, view: memoryview) -> Frame:
         return new(Frame, (0, 0, _NO_HEADER, view[SIZE_BYTES:]))
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heapify, heappop, heappush
 from itertools import batched, count, product
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import msgspec
 
@@ -154,14 +154,17 @@ class KeyLookups(Service):
         for number in groups:
             self._unconfirmed.setdefault(number, []).append(lookup)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for lookup in list(self._by_client.get(client, ())):
             self._forget(lookup)
 
+    @override
     def stopping(self) -> None:
         for lookup in [lookup for lookups in self._by_client.values() for lookup in lookups]:
             self._fail(lookup, CorgiError("not-leader", "the node is stopping"))
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"key_lookups_pending": self._count}
 

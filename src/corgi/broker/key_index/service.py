@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import count
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
@@ -242,6 +243,7 @@ class KeyIndexes(Service):
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
+    @override
     def advance(self, now: float) -> None:
         if now < self._due_at or not (self.indexers or self._paused or self._sleeping):
             return
@@ -290,10 +292,12 @@ class KeyIndexes(Service):
             self.failed(largest.index, error)
         return True
 
+    @override
     def next_deadline(self) -> float | None:
         """The ticks run with the patrols, so that they do not wake an idle node."""
         return self._due_at if self._sleeping or (self._due_at != self._tick_at and self.indexers) else None
 
+    @override
     def gauges(self) -> dict[str, float]:
         indexes = [indexer.index for indexer in self.indexers.values()]
         return {

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.cluster.replica_sets import REPLICAS_MAX
@@ -148,19 +149,23 @@ class ReplicaMover(Service):
         unknown = [group.id for group in self._host.groups if not (group.is_serving or group.newest_set.nodes)]
         return [group for group in unknown if not self._host.options.is_memory(group)]
 
+    @override
     def discard(self) -> None:
         self._deciding = False
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         if group.id == META_GROUP:
             self.wake()
 
+    @override
     def next_deadline(self) -> float | None:
         """Without a move, the patrols are often enough."""
         if self._view is not self._checked_view:
             return self._host.clock.now()
         return self._check_at if self._is_moving else None
 
+    @override
     def advance(self, now: float) -> None:
         """Plan and step."""
         if now < self._check_at and self._view is self._checked_view:

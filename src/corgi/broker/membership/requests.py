@@ -18,7 +18,7 @@ import hashlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import cycle, islice
-from typing import Protocol, runtime_checkable
+from typing import Protocol, override, runtime_checkable
 
 from msgspec.structs import replace
 
@@ -363,6 +363,7 @@ class MembershipRequests(Service):
         kind = CommandKind.DATA
         return write(self._host, META_GROUP, kind, body, timeout_s=patience_s, frees_space=True, fence=Unfenced.GUARDED)
 
+    @override
     def advance(self, now: float) -> None:
         """Register this node. After a failure, a later patrol tries again."""
         if self._own is not None and self._host.options.node in self._view.nodes:

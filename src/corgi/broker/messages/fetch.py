@@ -6,7 +6,7 @@ starts, and only an offset beyond the confirmed end is out of range.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 from corgi.base.auth.access import Operation
 from corgi.base.cluster.command import Buffer
@@ -70,6 +70,7 @@ class Fetches(Service):
 
         self.begin(client, parts, message.wait_ms, message.bytes_min, message.bytes_max, answer)
 
+    @override
     def gauges(self) -> dict[str, float]:
         sizes = self.watchlists.sizes()
         return {"fetch_sessions": len(sizes), "fetch_session_partitions": sum(sizes)}

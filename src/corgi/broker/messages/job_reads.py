@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
+from typing import override
 
 from corgi.base import errors
 from corgi.base.auth.access import Kind, Operation
@@ -102,6 +103,7 @@ class JobReads(Service):
         self._feeds: dict[int, _Feed] = {}  # by token, least recently used first
         self._token = 0
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self._kept.release(client)
         if self._feeds:

@@ -8,6 +8,7 @@ sizes and delays do not apply: the source has accepted the messages.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import override
 
 import crc32c
 import msgspec
@@ -120,6 +121,7 @@ class Mirrors(Service):
         handovers = self._handovers(state, logs) if message.handovers else ()
         return DescribeMirrorReply(errors.OK, "", tuple(infos), handovers)
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"frozen_topics": sum([topic.settings.freeze != "" for topic in self._router.topics.by_id.values()])}
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from math import inf
+from typing import override
 
 import msgspec
 
@@ -162,6 +163,7 @@ class _DividedPart(_Part):
 
     __slots__ = ()
 
+    @override
     def applied(self, outcome: Outcome) -> None:
         if outcome.appends:
             outcome = outcome._replace(appends=(AppendResult(outcome.error, NO_OFFSET),))
@@ -224,6 +226,7 @@ class Produces(Service):
         else:
             self._submit(request, payload, patience_s)
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         is_deleted = self._host.meta.topics.deleted
         self.breaks.forget_topics(is_deleted)
@@ -231,6 +234,7 @@ class Produces(Service):
         if any(self._host.meta.topics.get(name) is None for name in names):
             self._known.forget_all(lambda key: is_deleted(key[0]))
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self.breaks.client_closed(client)
         self._refused.client_closed(client)
@@ -282,6 +286,7 @@ class Produces(Service):
                 self._pauses.remove(request.client)
             self._answer(request)
 
+    @override
     def sums(self) -> dict[str, float]:
         return {
             "produced_batches": self.counters.batches,
@@ -290,6 +295,7 @@ class Produces(Service):
             "produce_silent_dropped_batches": self.counters.silent_dropped,
         }
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"produce_bytes_in_flight": self.bytes_in_flight}
 

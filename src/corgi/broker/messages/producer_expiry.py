@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from itertools import islice
+from typing import override
 
 from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import GroupId
@@ -48,6 +49,7 @@ class ProducerExpiry(Service):
         self._check_at = 0.0
         self._drained_at = host.clock.now() + host.options.producer_idle_s * DRAIN_PART  # this node has just returned
 
+    @override
     def advance(self, now: float) -> None:
         """Start a stepwise scan for idle producers."""
         if now < self._check_at:
@@ -62,6 +64,7 @@ class ProducerExpiry(Service):
                 self._busy.add(group.id)
                 self._host.steps.run(self._scan(group))
 
+    @override
     def discard(self) -> None:
         self._busy.clear()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in
@@ -41,13 +43,16 @@ class ProducerRequests(Service):
             client.reply(correlation, InitProducerReply(number, 0))
             self._names.note(number, 0, message.name)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self._waiting = [waiter for waiter in self._waiting if waiter[0] is not client]
 
+    @override
     def advance(self, now: float) -> None:
         waiting, self._waiting = self._waiting, []
         for client, correlation, message in waiting:
             self._give(client, correlation, message)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._host.clock.now() + NEXT_MILLISECOND_S if self._waiting else None

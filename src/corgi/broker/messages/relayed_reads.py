@@ -8,7 +8,7 @@ Invariant: each request gets one result for each partition, also if the replica 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, CorgiError
@@ -94,6 +94,7 @@ class RelayedReads(Service):
         self.wake()
         return self._number
 
+    @override
     def advance(self, now: float) -> None:
         if now < self._check_at:
             return
@@ -103,6 +104,7 @@ class RelayedReads(Service):
                 del self._sent[number]
                 sent.done([RelayedPartition(NOT_LEADER)] * sent.partitions, _NOTHING)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if self._sent else None
 

@@ -6,6 +6,8 @@ offset beyond the applied end before the subscription starts. Credit that arrive
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OFFSET_OUT_OF_RANGE, OK, UNSETTLED, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
@@ -104,10 +106,12 @@ class Subscriptions(Service):
             self._pushes.unsubscribe(client, message.subscription)
         client.reply(correlation, UnsubscribeReply())
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self._starting.pop(client, None)
         self._pushes.client_closed(client)
 
+    @override
     def stopping(self) -> None:
         """Redirect every subscriber to another node."""
         self._pushes.end_all(NOT_LEADER, "the node is stopping")

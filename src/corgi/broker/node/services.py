@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.cluster.command import Buffer
@@ -187,6 +187,7 @@ class NodeParts(ServiceHost, Protocol):
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
 
+    @override
     def linked(self, peer: NodeId) -> bool: ...
 
     def heartbeat_soon(self, apart_s: float = 0.0) -> None: ...

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base.ids import GroupId, LeaderEpoch, Slot
 from corgi.base.wake import Wake
 from corgi.broker.objects.cleanup import Cleanup
@@ -71,14 +73,17 @@ class ObjectStorage(Service):
         led = [group for group in self._host.groups if group.replica.leading]
         return [(group.id, slot) for group in led for slot in sorted(group.machine.store.lost)]
 
+    @override
     def attach(self, wake: Wake) -> None:
         self.wake = self.stores.wake = self.cache.wake = wake
 
+    @override
     def next_deadline(self) -> float | None:
         if not self.cache.queued and not self.stores.pending:
             return None
         return min(filter(None, (self.stores.next_deadline(), self.cache.next_deadline())), default=None)
 
+    @override
     def advance(self, now: float) -> None:
         if self.stores.pending:
             self.stores.advance(now)
@@ -88,6 +93,7 @@ class ObjectStorage(Service):
             self._check_at = now + CHECK_S
             self._check(now)
 
+    @override
     def restart(self) -> None:
         """Begin new terms. A steward may wait for a job that has failed, and only the end of its ballot ends it."""
         for steward in self.stewards:
@@ -135,6 +141,7 @@ class ObjectStorage(Service):
     def _displaced(self) -> list[Custody]:
         return [steward.custody for steward in self.stewards if steward.custody.standing is Standing.DISPLACED]
 
+    @override
     def gauges(self) -> dict[str, float]:
         stewards = self.stewards
         missing = [
@@ -156,5 +163,6 @@ class ObjectStorage(Service):
             "object_cache_bytes": self.cache.size,
         }
 
+    @override
     def sums(self) -> dict[str, float]:
         return {"object_downloads": self.cache.downloads, "object_downloaded_bytes": self.cache.downloaded_bytes}

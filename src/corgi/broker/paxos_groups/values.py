@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.batches.objects import FIRST_OBJECT
 from corgi.base.cluster.command import VALUE_HEADER, Buffer, check_value, same_bytes
@@ -56,10 +56,12 @@ class _Unplaced(dict[tuple[GroupId, Slot], Buffer]):
 
     bytes = 0
 
+    @override
     def __setitem__(self, key: tuple[GroupId, Slot], value: Buffer) -> None:
         self.bytes += len(value) - len(self.get(key, b""))
         super().__setitem__(key, value)
 
+    @override
     def __delitem__(self, key: tuple[GroupId, Slot]) -> None:
         self.bytes -= len(self[key])
         super().__delitem__(key)

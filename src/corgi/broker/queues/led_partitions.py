@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
@@ -243,6 +244,7 @@ class LedPartitions(Service):
 
         self._host.later(rebuild)
 
+    @override
     def discard(self) -> None:
         for part in list(self.partitions.values()):
             self._failed(part, None)
@@ -363,6 +365,7 @@ class LedPartitions(Service):
 
     # -- events and time ----------------------------------------------------------------------------------------------
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
@@ -446,6 +449,7 @@ class LedPartitions(Service):
 
         self._host.steps.run(in_steps([key for key, number in unattended.items() if number in led], attend))
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
             if not group.replica.leading or part.ballot != group.replica.ballot:
@@ -455,10 +459,12 @@ class LedPartitions(Service):
                 self._unattended[key] = group.id
                 self._restart_at = 0.0
 
+    @override
     def stopping(self) -> None:
         for part in list(self.partitions.values()):
             self._end(part, NOT_LEADER, "the node is stopping")
 
+    @override
     def advance(self, now: float) -> None:
         if self._unattended and now >= self._restart_at:
             self._restart_at = now + RESTART_S
@@ -523,6 +529,7 @@ class LedPartitions(Service):
         elif due_ms is None and not (work.absent or dispatch.scanner.skipped):
             del work.part.timed[work]
 
+    @override
     def next_deadline(self) -> float | None:
         """Without timers, the check runs with the heartbeats, so that it does not wake an idle node."""
         return self._check_at if self._punctual and self.partitions else None
@@ -532,6 +539,7 @@ class LedPartitions(Service):
         """The size of the batches and messages that are cached for delivery."""
         return self._shared.opened.bytes + self._shared.memory.bytes
 
+    @override
     def gauges(self) -> dict[str, float]:
         parts = self.partitions.values()
         return {

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count, islice
+from typing import override
 
 from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
@@ -128,6 +129,7 @@ class Polls(Service):
         heappush(self._deadlines, (self.host.clock.now() + wait_s, next(self._serial), poll))
         self.wake()
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for poll in list(self._by_client.get(client, {}).values()):
             poll.end(OK)
@@ -144,9 +146,11 @@ class Polls(Service):
             del work.idle[poll]
             work.part.wake(poll)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._deadlines[0][0] if self._deadlines else None
 
+    @override
     def advance(self, now: float) -> None:
         while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][2].ended):
             poll = heappop(self._deadlines)[2]
@@ -165,6 +169,7 @@ class Polls(Service):
         capacity = LOCKS_FACTOR * self._led.retry_capacity(work.part)
         return max(capacity - len(work.dispatch.settled.tries), 1)
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"queue_polls": float(sum(map(len, self._by_work.values())))}
 

@@ -13,7 +13,7 @@ holds is reported as unconfirmed, and may still start.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, KeysView
-from typing import NamedTuple, cast
+from typing import NamedTuple, cast, override
 
 from corgi.base.errors import NOT_LEADER
 from corgi.broker.queues.partition import GroupConsumers
@@ -89,9 +89,11 @@ class Revocations(Service):
         if controls.paused or controls.paused_keys or worker.at.reconfigured:
             _notify(worker)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if self._pending else None
 
+    @override
     def advance(self, now: float) -> None:
         if self._pending and now >= self._check_at:
             self._check_at = now + CHECK_S

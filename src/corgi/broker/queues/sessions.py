@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from math import ceil, inf
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, cast, override
 
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import Offset
@@ -291,6 +291,7 @@ class WorkerSessions(Service):
         for tenure in sorted(left):
             self._heartbeat_barriers.confirm(tenure, partial(passed, tenure=tenure), urgent=urgent)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self._heard.pop(client, None)
         self._expiry_check_at.pop(client, None)
@@ -491,6 +492,7 @@ class WorkerSessions(Service):
                 soonest = min(soonest, expires_at, now + worker.attachment.timeout_ms / 1000)
         self._expiry_check_at[client] = soonest
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"queue_workers": float(sum(map(len, self._workers.values())))}
 

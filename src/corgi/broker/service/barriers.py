@@ -8,6 +8,7 @@ they are empty and may be stalled.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from typing import override
 
 from corgi.base.errors import NOT_LEADER, CorgiError, error_from_number
 from corgi.base.ids import GroupId
@@ -100,6 +101,7 @@ class Barriers(Service):
         if errors:
             raise error_from_number(errors[group])
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for barrier in list(self._by_client.get(client, ())):
             barrier.cancel()

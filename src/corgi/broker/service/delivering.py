@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import override
 
 from corgi.base.errors import InvariantError
 from corgi.base.ids import GroupId
@@ -37,9 +38,11 @@ class DeliveryService(Service):
     def has_readers(self) -> bool:
         return bool(self.pushes.by_partition or self.polls.by_partition or self.polls.watchlists.by_log)
 
+    @override
     def attach(self, wake: Wake) -> None:
         self.wake = self.schedule.on_work = self.values.on_work = wake
 
+    @override
     def values_applied(self, group: PaxosGroup) -> None:
         pushes, polls = self.pushes, self.polls
         for log in group.machine.take_appended():
@@ -50,16 +53,20 @@ class DeliveryService(Service):
             if log.settings.queues or log.settings.cleanup != "delete":  # plain topics do not pay for the call
                 self.when_appended(group.id, log)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self.polls.client_closed(client)
         self.schedule.remove(client)
 
+    @override
     def client_drained(self, client: ClientSession) -> None:
         self.schedule.drained(client)
 
+    @override
     def stopping(self) -> None:
         self.polls.answer_all()
 
+    @override
     def discard(self) -> None:
         """Disconnect the waiting readers, which may have missed a batch. They continue from their own offsets."""
         for client in dict.fromkeys(self.pushes.clients() + self.polls.clients()):
@@ -68,10 +75,12 @@ class DeliveryService(Service):
     def _job_failed(self, job: Job, error: Exception) -> None:
         self._host.scopes.failed((self._job_scope, job.client), error)
 
+    @override
     def advance(self, now: float) -> None:
         self.polls.advance(now)
         self.schedule.advance(now)
 
+    @override
     def next_deadline(self) -> float | None:
         if self.values.can_admit:
             return self._host.clock.now()
@@ -80,10 +89,12 @@ class DeliveryService(Service):
             return schedule if polls is None else polls
         return min(polls, schedule)
 
+    @override
     def flush(self) -> None:
         self.schedule.run(self._host.clock.now())
         self.values.admit()
 
+    @override
     def sums(self) -> dict[str, float]:
         pushes = self.pushes.statistics()
         return {
@@ -99,6 +110,7 @@ class DeliveryService(Service):
             "cold_cache_hits": self.values.cold_hits,
         }
 
+    @override
     def gauges(self) -> dict[str, float]:
         pushes = self.pushes.statistics()
         return {

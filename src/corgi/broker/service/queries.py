@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, override
 
 from corgi.base.errors import (
     NO_QUORUM,
@@ -364,15 +364,18 @@ class Queries(Service):
         for one in [one for one in self._sent.values() if one.peer == peer]:
             self._again(one)
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         leader = self._leader(group.id)
         for one in [one for one in self._sent.values() if one.group == group.id and one.peer != leader]:
             self._again(one)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for asking in self._by_client.pop(client, ()):
             asking.over = True
 
+    @override
     def advance(self, now: float) -> None:
         """Fail the queries that have timed out, and resend the unanswered ones."""
         if not self._sent or now < self._check_at:
@@ -391,6 +394,7 @@ class Queries(Service):
     def _is_lost(self, one: _Sent, now: float) -> bool:
         return now >= one.again_at and self._host.is_answered(one.peer, one.sent_at, one.group)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if self._sent else None
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, override
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -95,10 +95,12 @@ class PartitionRouter(Service):
     def topics(self) -> Topics:
         return self._host.meta.topics
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         self._routes.clear()
         self._queues.clear()
 
+    @override
     def discard(self) -> None:
         self.topics_changed(())
 
@@ -210,5 +212,6 @@ class PartitionRouter(Service):
 class _UnknownPartitions(KeyedPartitions):
     """Only `__meta` has the number of partitions, so a key's partition cannot be checked yet."""
 
+    @override
     def __missing__(self, key: bytes) -> int:
         raise CorgiError("partition-not-open", "this node does not know the topic's partitions yet")

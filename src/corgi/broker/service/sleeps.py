@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.broker.service.futures import Future
@@ -55,11 +55,13 @@ class Sleeps(Service):
         while not (condition() or deadline.passed):
             await self.sleep(POLL_S)
 
+    @override
     def next_deadline(self) -> float | None:
         while self._heap and self._heap[0].ended.done:
             heappop(self._heap)
         return self._heap[0].until if self._heap else None
 
+    @override
     def advance(self, now: float) -> None:
         """End the sleeps that are due. One that begins meanwhile ends in a later iteration, however short it is."""
         newest = self._count

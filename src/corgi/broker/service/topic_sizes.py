@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from math import inf
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
@@ -100,6 +101,7 @@ class TopicSizes(Service):
         found.sort(key=lambda size: -size.bytes / size.max_bytes)
         return tuple(found[:LISTED_MAX])
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         topics = self._host.meta.topics
         self._limited = {id_: limited for id_, limited in self._limited.items() if id_ in topics.by_id}
@@ -107,19 +109,23 @@ class TopicSizes(Service):
             if (topic := topics.get(name)) is not None:
                 self._track(topic)
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         if not self._has_read_topics:  # topics that were restored from a snapshot are not announced
             self._has_read_topics = True
             self.topics_changed(self._host.meta.topics.by_name)
 
+    @override
     def discard(self) -> None:
         self._limited.clear()
         self._queried_at.clear()
         self._has_read_topics = False
 
+    @override
     def next_deadline(self) -> float | None:
         return self._query_all_at if self._limited else None
 
+    @override
     def advance(self, now: float) -> None:
         if now < self._query_all_at or not self._limited:
             return

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import groupby
+from typing import override
 
 from corgi.base.batches.batch import check_batch
 from corgi.base.errors import CorgiError, write_error
@@ -81,14 +82,17 @@ class Spools(Service):
             self._check_capacity(spool, len(payload))
             spool.take(entries, answer)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if any(spool.has_work for spool in self._groups.values()) else None
 
+    @override
     def advance(self, now: float) -> None:
         self._check_at = now + CHECK_S
         for spool in self._groups.values():
             spool.advance()
 
+    @override
     def gauges(self) -> dict[str, float]:
         spools = self._groups.values()
         return {

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from msgspec.structs import replace
 
@@ -164,9 +164,11 @@ class Administration(Service):
 
     # -- facts ----------------------------------------------------------------------------------------------------
 
+    @override
     def attach(self, wake: Wake) -> None:
         self.wake = self._reconciler.wake = wake
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         if group.id == _META_GROUP and self._changed:
             changed = list(self._changed)
@@ -188,12 +190,15 @@ class Administration(Service):
             self._reconciler.drive(group, self._host.clock.now())
             self.wake()
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         self._reconciler.leader_changed(group)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._reconciler.next_deadline() if self._reconciler.work else None
 
+    @override
     def advance(self, now: float) -> None:
         self._reconciler.drive_all(now)
 

@@ -14,7 +14,7 @@ Invariant: one pass runs at a time, with one read or command outstanding, and wi
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError
@@ -118,10 +118,12 @@ class Chunking(Service):
     def is_copying(self, log: PartitionLog) -> bool:
         return any(copy.log is log for copy in self._copies)
 
+    @override
     def next_deadline(self) -> float | None:
         has_work = self._turn is not None or (self._due and not self._copies)
         return max(self._budget_from, self._host.clock.now()) if has_work else None
 
+    @override
     def advance(self, now: float) -> None:
         if now >= self._check_at and not self._checking:
             self._check_at = now + self._host.options.compaction_interval_s
@@ -137,6 +139,7 @@ class Chunking(Service):
             self._spend(self._host.options.chunking_bytes // STEPS_PER_CHUNK)
             self._grant_turn()
 
+    @override
     def discard(self) -> None:
         for term in filter(None, [*self._terms.values(), self._copying]):
             term.discarded = True
@@ -147,6 +150,7 @@ class Chunking(Service):
         self._grant_turn()
         self._checking = False
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"chunk_backlog": sum([term.backlog for term in self._terms.values()])}
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from typing import override
 
 from corgi.base import errors
 from corgi.base.cluster.command import Buffer, CommandKind
@@ -146,6 +147,7 @@ class Compaction(Service):
     def is_at_work(self, log: PartitionLog) -> bool:
         return self._pass is not None and self._pass.log is log
 
+    @override
     def advance(self, now: float) -> None:
         """Add to the read budget, enforce timeouts, and start a pass if one is due."""
         per_second = self._host.options.compaction_bytes_per_s
@@ -179,6 +181,7 @@ class Compaction(Service):
             batches += 1
         return self._retired is not None
 
+    @override
     def discard(self) -> None:
         self._pass = self._retired = None
         self._noted.clear()

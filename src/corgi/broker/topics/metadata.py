@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from functools import partial
+from typing import override
 
 from corgi.base import levels
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC
@@ -121,33 +122,40 @@ class MetadataQueries(Service):
         reachable = [node for node in replicas if node == host.options.node or host.linked(node)]
         return not group.replica.leading and 2 * len(reachable) > len(replicas)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self._watchers.pop(client, None)
         self._waiting.pop(client, None)
 
+    @override
     def client_drained(self, client: ClientSession) -> None:
         """Send a congested watcher its pending notifications."""
         if client in self._waiting:
             del self._waiting[client]
             self._notify(client, self._watchers[client])
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         self._leaders[group.id] = None
         if self._replicas.get(group.id) != replicas_of(group):
             self._replicas[group.id] = replicas_of(group)
             self._names[SYSTEM_TOPIC_NAMES[META]] = None
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         self._names.update(dict.fromkeys(names))
 
+    @override
     def discard(self) -> None:
         self._notifying = False
 
+    @override
     def next_deadline(self) -> float | None:
         has_news = (self._leaders or self._names) and not self._notifying
         is_outdated = self._host.options is not self._options or self._host.meta.level != self._level
         return self._host.clock.now() if has_news or is_outdated else None
 
+    @override
     def flush(self) -> None:
         """Notify the watchers of the changes in this event loop iteration."""
         if self._host.options is not self._options:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import override
 
 from corgi.base.batches.chunks import directory_of
 from corgi.base.batches.object_blocks import BLOCKS_PER_OBJECT, encode_table
@@ -104,12 +105,14 @@ class Offloading(Service):
         self._local_bytes = 0  # of the led partitions that use object storage
         self._remote_bytes = 0
 
+    @override
     def next_deadline(self) -> float | None:
         """The checks run with the patrols."""
         if self._backlogs and self._budget_from > self._host.clock.now():
             return self._budget_from
         return None
 
+    @override
     def advance(self, now: float) -> None:
         if now >= self._check_at and not self._checking:
             self._check_at = now + CHECK_S
@@ -118,11 +121,13 @@ class Offloading(Service):
         if self._backlogs or self._uploads:
             self._continue(now)
 
+    @override
     def discard(self) -> None:
         self._backlogs.clear()
         self._uploads.clear()
         self._checking = False
 
+    @override
     def gauges(self) -> dict[str, float]:
         now = self._host.clock.now()
         overdue = [now - self._start_at(log, one) for log, one in self._backlogs.items()]

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError, error_from_number
@@ -89,6 +90,7 @@ class Reclaiming(Service):
     def is_at_work(self, log: PartitionLog) -> bool:
         return self._running is log
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         if not group.replica.leading:
             return
@@ -104,19 +106,23 @@ class Reclaiming(Service):
             self._terms[group.id] = _Term(group)
             self.wake()
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         self._terms.pop(group.id, None)
         self.applied(group)
 
+    @override
     def discard(self) -> None:
         self._terms.clear()
         self._waiting.clear()
 
+    @override
     def next_deadline(self) -> float | None:
         if any(term.stale for term in self._terms.values()):
             return max(self._round_at, self._host.clock.now())
         return None
 
+    @override
     def advance(self, now: float) -> None:
         if now >= self._round_at and self._terms:
             self._round_at = now + self._host.options.compaction_interval_s

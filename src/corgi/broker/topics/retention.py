@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.batches.objects import is_object
 from corgi.base.cluster.command import CommandKind
@@ -94,6 +94,7 @@ class Retention(Service):
         self._due_ms: dict[GroupId, float] = {}  # when each group needs a round, if it does not change before
         self._round_ms = 0  # the agreed time of the last round
 
+    @override
     def advance(self, now: float) -> None:
         """Check the next partitions, and start a new round when one is due."""
         self._boundaries.advance(now)
@@ -113,6 +114,7 @@ class Retention(Service):
                 return
             del self._rounds[number]
 
+    @override
     def discard(self) -> None:
         self._rounds.clear()
         self._busy.clear()

@@ -17,7 +17,7 @@ Invariant: a step reads about STEP_BYTES, and a search ends by its deadline. Wha
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.batches.batch import parse_header
 from corgi.base.cluster.command import Buffer
@@ -88,16 +88,19 @@ class TimeLookups(Service):
         running[search] = None
         search.value_ready()
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for search in self._by_client.pop(client, ()):
             search.cancel()
 
+    @override
     def advance(self, now: float) -> None:
         if self._by_client and now >= self._check_at:
             self._check_at = now + CHECK_S
             for search in [one for running in self._by_client.values() for one in running if now >= one.deadline]:
                 search.end(Found(TIMEOUT))
 
+    @override
     def next_deadline(self) -> float | None:
         return max(self._check_at, self._host.clock.now()) if self._by_client else None
 

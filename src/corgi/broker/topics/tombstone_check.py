@@ -7,6 +7,7 @@ A tombstone must stay while another partition holds its key, or a read by key wo
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from typing import override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -29,6 +30,7 @@ class TombstoneCheck(Container[bytes]):
         self._unchecked: list[bytes] = []
         self._unchecked_bytes = 0
 
+    @override
     def __contains__(self, key: object) -> bool:
         return self._bytes_left < 0 or key in self._kept
 

@@ -9,7 +9,7 @@ from the log where it is missing.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, override
 
 from msgspec.structs import replace
 
@@ -96,9 +96,11 @@ class Traces(Service):
         self._behind: set[GroupId] = set()  # whose history index continues in the next event loop iteration
         self._running = Limiter(host, RUNNING_MAX)
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         self._changed[group.id] = group
 
+    @override
     def advance(self, now: float) -> None:
         """Index the new history records. This runs with the patrols, so that no reply waits for it."""
         while self._changed:
@@ -117,11 +119,13 @@ class Traces(Service):
         self._behind.remove(group.id)
         self._index(group, budget)
 
+    @override
     def discard(self) -> None:
         self._behind.clear()
         for group in self._host.groups:
             self.indexes.drop(group.id)
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         if not group.is_serving:
             self.indexes.drop(group.id)

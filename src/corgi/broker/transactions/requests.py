@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Sequence
 from operator import attrgetter
+from typing import override
 
 from corgi.base.errors import OK
 from corgi.base.ids import GroupId
@@ -64,9 +65,11 @@ class TransactionRequests(Service):
     def oldest_names(self) -> dict[int, str]:
         return oldest_names(self._host, self.decisions)
 
+    @override
     def handler_parts(self) -> Sequence[object]:
         return self.transactions, self.staged, self.prepared
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         if group.machine.transactions.running:
             self.decisions.opened(group.id)
@@ -78,14 +81,17 @@ class TransactionRequests(Service):
             records.changed.clear()
             self.wake()
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         if any(name not in self._host.meta.topics.by_name for name in names):
             self.prepared.topics_deleted()
             self.wake()
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         self.prepared.client_closed(client)
 
+    @override
     def discard(self) -> None:
         """Have all records read again, and forget the operations in progress. Each of their writes is guarded."""
         self.decisions.discard()
@@ -93,13 +99,16 @@ class TransactionRequests(Service):
             records = group.machine.transaction_records
             records.changed.update(dict.fromkeys(records.by_key))
 
+    @override
     def attach(self, wake: Wake) -> None:
         self.wake = self.decisions.wake = wake
 
+    @override
     def advance(self, now: float) -> None:
         self.decisions.advance(now)
         self.prepared.advance(now)
 
+    @override
     def next_deadline(self) -> float | None:
         decisions, prepared = self.decisions.next_deadline(), self.prepared.next_deadline()
         if decisions is None or prepared is None:

@@ -7,6 +7,7 @@ connection, so its offsets are checked against the key index, not against the co
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import override
 
 from msgspec.structs import replace
 
@@ -54,6 +55,7 @@ class OwnMessages(NoClient):
         self._settle = settle
         self._then = then
 
+    @override
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         """Drop the offsets that are not unsettled messages of the queue. They are foreign, or a repetition."""
         assert isinstance(response, q.FindQueuesReply | m.ErrorReply)

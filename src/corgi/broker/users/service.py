@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import override
 
 from msgspec.structs import replace
 
@@ -153,12 +154,14 @@ class Users(Service):
             return f"{owner.subject!r}, who has put it, may no longer publish to the topic"
         return ""
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         if group.id == META_GROUP and (group.machine.directory is not self.copy.directory):
             self.copy.follow(group)
         if group.id == META_GROUP and self.authority.policy.files.first_admin and not self.copy.directory.version:
             self.changes.seed()
 
+    @override
     def restart(self) -> None:
         if self.authority.locked:
             self._changed()

@@ -10,7 +10,7 @@ import codecs
 import io
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import IO, TYPE_CHECKING, cast
+from typing import IO, TYPE_CHECKING, cast, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.support.text import marked_encoding
@@ -63,9 +63,11 @@ class _ChunkReader(io.RawIOBase):
         self._source = source
         self._left = memoryview(b"")
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: WriteableBuffer, /) -> int:
         into = memoryview(buffer).cast("B")
         while not self._left:
@@ -78,6 +80,7 @@ class _ChunkReader(io.RawIOBase):
         self._left = self._left[size:]
         return size
 
+    @override
     def close(self) -> None:
         if self._source is not None:
             self._source.close()

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from msgspec.structs import replace
 
@@ -163,6 +163,7 @@ class _PartialProgress(Progress):
         super().__init__(first, [(max(start, first), end) for start, end in ranges if end > first])
         self._before, self._first = committed(offset, ranges), first
 
+    @override
     def checkpoint(self, ranges_max: int = RANGES_MAX) -> tuple[int, tuple[tuple[int, int], ...]]:
         offset, ranges = super().checkpoint(ranges_max)
         done = union(self._before, ((self._first, offset), *ranges) if offset > self._first else ranges)

@@ -8,7 +8,7 @@ import dataclasses
 import logging
 import secrets
 from collections.abc import Iterable, Sequence
-from typing import TypedDict, Unpack
+from typing import TypedDict, Unpack, override
 
 import msgspec
 
@@ -115,6 +115,7 @@ class Token(TokenInfo, frozen=True):
 
     secret: str
 
+    @override
     def __repr__(self) -> str:
         return f"<token {self.id} of {self.user!r}>"
 

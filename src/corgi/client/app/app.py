@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Protocol, TypeVar, Unpack, overload
+from typing import Any, Protocol, TypeVar, Unpack, overload, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
@@ -86,6 +86,7 @@ class App:
         self._lent_links: list[Link] = []  # one for each run that was given a client
         self._around_submit: Callable[[str], AbstractContextManager[Observer | None]] | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"<corgi.App {self.name}>"
 

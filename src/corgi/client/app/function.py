@@ -7,7 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, update_wrapper
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast, override
 
 from msgspec.structs import replace
 
@@ -88,9 +88,11 @@ class Function(Callee[*A, R]):
         self._declaration = declaration
         self._execution = execution
 
+    @override
     def __repr__(self) -> str:
         return f"<corgi.Function {self.topic}>"
 
+    @override
     def __reduce__(self) -> str:
         """Pickle it by name, like any function, so that a process pool can call it."""
         names = vars(sys.modules[self.__module__]) if self.__module__ in sys.modules else {}
@@ -227,9 +229,11 @@ class Function(Callee[*A, R]):
 
     # Callee
 
+    @override
     def _call_of(self, *argument: *A, key: Key, headers: Headers | None, priority: int | None) -> Call:
         return self._call_with([self._job_of(argument, key, headers)], priority)
 
+    @override
     def _calls_of(self, items: Iterable[Any], priority: int | None) -> Call:
         check_items(items)
         return self._call_with(list(map(self._encode_item, items)), priority)
@@ -240,6 +244,7 @@ class Function(Callee[*A, R]):
 
         return Call(self.topic, jobs, priority, self._signature.result, create)
 
+    @override
     async def _run_here(self, job: Message[bytes]) -> R:
         call, arguments = self._execution.call, self._signature.decode(job, Context())
         result: R = await (asyncio.to_thread(call, *arguments) if self._execution.in_thread else call(*arguments))
@@ -384,22 +389,27 @@ class FunctionJob(SubmittedJob[R]):
         super().__init__(cast("Any", None), address, decode)
         self._app = app
 
+    @override
     async def result(self, timeout: Duration | None = "1m") -> R:
         deadline = _Deadline(timeout)
         return await (await deadline.before(self._connected())).result(deadline.left())
 
+    @override
     async def status(self) -> JobStatus:
         return await (await self._connected()).status()
 
+    @override
     async def follow(self, timeout: Duration | None = "1m") -> AsyncIterator[JobStatus]:
         async for status in (await self._connected()).follow(timeout):
             yield status
 
     @submit_call
+    @override
     async def cancel(self) -> bool:
         return await (await self._connected()).cancel()
 
     @submit_call
+    @override
     async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
         return await (await self._connected()).send(name, value, dedup_id=dedup_id)
 

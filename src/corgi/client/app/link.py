@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import closing
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.client.blocking import green
 from corgi.client.blocking.calls import Calls, ThreadWaiter
@@ -45,6 +45,7 @@ class GreenLoop(LoopThread):
             started.wake()
         self._run()
 
+    @override
     def close(self, limit: Limit = CLOSING) -> None:
         self.stop()
         self.calls.wait_for_end(limit)

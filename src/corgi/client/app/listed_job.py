@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, override
 
 from corgi.client.admin.jobs import AnyState, Job
 from corgi.client.arguments import as_datetime
@@ -36,6 +36,7 @@ class ListedJob:
         self._message = job.message
         self._decode = decode
 
+    @override
     def __repr__(self) -> str:
         return f"ListedJob({self.id!r}, {self.state!r})"
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from corgi.client.app.function import Function
 from corgi.client.consume.handler_run import HandlerRun
@@ -103,6 +103,7 @@ class AppRun(HandlerRun):
         for topic, reply in replies.items():
             self._newer[topic].learn(reply)
 
+    @override
     def _new_runner(
         self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool
     ) -> HandlerRunner:
@@ -116,8 +117,10 @@ class AppRun(HandlerRun):
         state = await self._updates.head_of(job) if self._functions[job.topic]._signature.context_name else None
         return state is not None and bool(state.saga_state)
 
+    @override
     def _declarations(self) -> Mapping[str, Declaration]:
         return {topic: one._declaration.declaration() for topic, one in self._functions.items()}
 
+    @override
     def _survivors(self) -> Mapping[str, Survivors]:
         return {topic: "all" if one._execution.in_thread else "unordered" for topic, one in self._functions.items()}

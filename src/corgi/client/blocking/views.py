@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.client.blocking.generated.timers import TimersForwarders
 from corgi.client.blocking.loop_thread import LoopThread
@@ -24,9 +24,11 @@ class Timer:
         self.due = timer.due
         self.duplicate = timer.duplicate
 
+    @override
     def __repr__(self) -> str:
         return repr(self._timer)
 
+    @override
     def __reduce__(self) -> tuple[object, ...]:
         return Timer, (None, self._timer)
 

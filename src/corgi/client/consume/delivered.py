@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -62,6 +62,7 @@ class Delivered(Message[V], Generic[V], gc=False):
         """
         return self.verdict is ABANDONED
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
         return Delivered, (*message_fields(self), self.attempt, _DETACHED)
@@ -159,6 +160,7 @@ class BlockingDelivered(Message[V], Generic[V]):
     inner: Any = None  # the Delivered message
     call: Any = None  # runs a function of ``inner`` in the thread where that is safe
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
         return blocking_copy, (Delivered(*message_fields(self), self.attempt),)

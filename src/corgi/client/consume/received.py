@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
@@ -115,9 +115,11 @@ class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its re
     suspect: bool = False
     _lease: Any = None  # the receiver's record of this delivery
 
+    @override
     def __repr__(self) -> str:
         return f"Received({self.topic!r}, partition={self.partition}, offset={self.offset}, attempt={self.attempt})"
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
         return Received, (*message_fields(self), self.attempt, self.exhausted, self.suspect)

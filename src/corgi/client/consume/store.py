@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, override, runtime_checkable
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import error_text
@@ -35,6 +35,7 @@ class HandlerFailedError(Exception):
         super().__init__(error_text(error))
         self.error = error
 
+    @override
     def __reduce__(self) -> tuple[type[HandlerFailedError], tuple[Exception]]:
         return type(self), (self.error,)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from traceback import StackSummary, TracebackException, extract_tb
 from types import TracebackType
-from typing import Any
+from typing import Any, override
 
 from corgi.base.jobs.dead_letters import ERROR_CHARACTERS_MAX, bounded_traceback
 
@@ -63,6 +63,7 @@ class _Stack(StackSummary):
 
     _lines: list[str] | None = None
 
+    @override
     def format(self, **options: Any) -> list[str]:
         if self._lines is None:
             self._lines = super().format(**options)

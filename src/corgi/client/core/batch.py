@@ -14,7 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, without_tracebacks
@@ -205,6 +205,7 @@ class OutgoingBatch(Outcome):
         return batch
 
     @property
+    @override
     def count(self) -> int:
         count = self.record_count or self.builder.count
         return count if self.withdrawn is None else count + len(self._left_out) - len(self.withdrawn)

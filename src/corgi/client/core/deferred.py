@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header
 from corgi.client.core.batch import Outcome
@@ -53,6 +55,7 @@ class Deferred(Outcome):
         self.batch: Outcome | None = None
         self.index = 0  # in ``batch``
 
+    @override
     def give_up(self) -> None:
         super().give_up()
         if self.batch is not None:

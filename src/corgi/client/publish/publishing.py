@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypedDict, TypeVar, Unpack, overload
+from typing import TypedDict, TypeVar, Unpack, overload, override
 
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.jobs.job_headers import check_job_options
@@ -86,6 +86,7 @@ class _Rejected(Outcome):
         self.fail(error)
 
     @property
+    @override
     def count(self) -> int:
         return self._count
 

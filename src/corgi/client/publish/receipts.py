@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Generator, Iterator, Sequence
 from copy import copy
 from itertools import chain
-from typing import Any, overload
+from typing import Any, overload, override
 
 import msgspec
 
@@ -70,6 +70,7 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # a stru
             raise CorgiError("invalid-argument", "the outcome is not known yet: await the receipt")
         return receipt_of(self._outcome, self._index)
 
+    @override
     def __repr__(self) -> str:
         state = "pending" if not self._outcome.done else repr(self._outcome.error or self.result())
         return f"<PendingReceipt {self._outcome.topic}/{self._outcome.partition} {state}>"
@@ -91,6 +92,7 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
     def __getitem__(self, index: int) -> Receipt | CorgiError: ...
     @overload
     def __getitem__(self, index: slice) -> list[Receipt | CorgiError]: ...
+    @override
     def __getitem__(self, index: int | slice) -> Receipt | CorgiError | list[Receipt | CorgiError]:
         if isinstance(index, slice):
             return [self._item(item) for item in range(*index.indices(self._count))]
@@ -100,14 +102,17 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
             raise IndexError("item index out of range")
         return self._item(index)
 
+    @override
     def __len__(self) -> int:
         return self._count
 
+    @override
     def __iter__(self) -> Iterator[Receipt | CorgiError]:
         for outcome, position, count in self._runs():
             for index in range(position, position + count):
                 yield _result(outcome, index)
 
+    @override
     def __getstate__(self) -> tuple[None, dict[str, object]]:
         """Pickle and copy only the results, without the batches, which refer to the client."""
         outcomes = list(map(_result_only, self._outcomes))

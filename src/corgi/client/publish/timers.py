@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from typing import override
 
 import msgspec
 
@@ -105,9 +106,11 @@ class Timer:
         self.partition = partition
         self.due = due
 
+    @override
     def __repr__(self) -> str:
         return f"Timer(id={self.id!r}, due={self.time.isoformat()})"
 
+    @override
     def __reduce__(self) -> tuple[object, ...]:
         return Timer, (None, self.id, self.topic, self.partition, self.due, self.duplicate)
 

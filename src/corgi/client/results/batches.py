@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import Generic, NamedTuple, TypeVar, cast, override
 
 import msgspec
 
@@ -74,10 +74,12 @@ class JobBatch(SubmittedJob[BatchResult], Generic[R]):
         self._decode_job = decode_job
         self._members = members
 
+    @override
     async def result(self, timeout: Duration | None = "1m") -> BatchResult:
         """Wait until all jobs have ended and the callback is published. The rest is as for `SubmittedJob.result`."""
         return await super().result(timeout)
 
+    @override
     async def cancel(self, *, jobs: bool = False) -> bool:
         """Drop the callback, with the right to publish. Return False if the batch has ended.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast, override
 
 import msgspec
 from msgspec.structs import replace
@@ -97,6 +97,7 @@ class SubmittedJob(Generic[R]):
         self._decode = decode
         self._duplicate = duplicate
 
+    @override
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.id!r})"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Literal
+from typing import Literal, override
 
 import msgspec
 
@@ -24,6 +24,7 @@ class TracePlace(msgspec.Struct, frozen=True):
     partition: int
     offset: int
 
+    @override
     def __str__(self) -> str:
         return f"{self.topic} {self.partition}@{self.offset}"
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Sequence
-from typing import Protocol, cast
+from typing import Protocol, cast, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
@@ -166,6 +166,7 @@ class Connection(asyncio.BufferedProtocol):
     # The asyncio protocol
 
     @guarded
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(WRITE_HIGH, WRITE_LOW)
@@ -187,10 +188,12 @@ class Connection(asyncio.BufferedProtocol):
         """Record why the TLS layer is closing the connection."""
         self._error = error
 
+    @override
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._session.get_buffer(sizehint)
 
     @guarded
+    @override
     def buffer_updated(self, nbytes: int) -> None:
         now = self._shell.loop.time()
         core = self._shell.core
@@ -223,16 +226,19 @@ class Connection(asyncio.BufferedProtocol):
             self.close()
         self._shell.wake()
 
+    @override
     def eof_received(self) -> bool:
         return False  # the transport closes itself
 
     @guarded
+    @override
     def resume_writing(self) -> None:
         if self._up:
             self._shell.core.link_drained(self)
             self._shell.wake()
 
     @guarded
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         if self._gone:
             return

@@ -12,7 +12,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -132,6 +132,7 @@ class DirectLine(asyncio.Transport):
 
     # The transport
 
+    @override
     def write(self, data: Buffer) -> None:
         try:
             self._socket.sendall(data)
@@ -140,30 +141,38 @@ class DirectLine(asyncio.Transport):
                 raise
             self.abort()
 
+    @override
     def writelines(self, list_of_data: Iterable[Buffer]) -> None:
         self.write(b"".join(list_of_data))
 
+    @override
     def abort(self) -> None:
         self.retire()
         if not self._is_lost:
             self._is_lost = True
             self._protocol.connection_lost(None)
 
+    @override
     def close(self) -> None:
         self.abort()
 
+    @override
     def is_closing(self) -> bool:
         return not self.is_open
 
+    @override
     def get_write_buffer_size(self) -> int:
         return 0
 
+    @override
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing: a line never buffers output."""
 
+    @override
     def pause_reading(self) -> None:
         """Do nothing: a line reads only on request."""
 
+    @override
     def resume_reading(self) -> None:
         """See ``pause_reading``."""
 

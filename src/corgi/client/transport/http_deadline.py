@@ -7,7 +7,7 @@ import socket
 import time
 from functools import partial
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
-from typing import Any
+from typing import Any, override
 from urllib.request import AbstractHTTPHandler, Request
 
 from corgi.wire.tls.contexts import dialling_context
@@ -58,9 +58,11 @@ class _Reader(io.RawIOBase):
         self._socket = sock
         self._deadline = deadline
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: Any) -> int | None:
         left_s = self._deadline - time.monotonic()
         if left_s <= 0:
@@ -68,6 +70,7 @@ class _Reader(io.RawIOBase):
         self._socket.settimeout(left_s)
         return self._stream.readinto(buffer)
 
+    @override
     def close(self) -> None:
         self._stream.close()
         super().close()

@@ -6,6 +6,7 @@ import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.password_file import PasswordFile
@@ -90,6 +91,7 @@ class CredentialsInFile(ClientCredentials):
     def of(cls, given: ClientCredentials, file: PasswordFile) -> CredentialsInFile:
         return cls(given.token_url, given.client_id, given.client_secret, given.scope, given.audience, file=file)
 
+    @override
     def __call__(self) -> str:
         secret = self.file.password
         try:

@@ -11,7 +11,7 @@ import importlib
 from collections import deque
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, override
 
 import msgspec
 
@@ -37,6 +37,7 @@ class RefusalError(Exception):
         self._places.append(place)
         return self
 
+    @override
     def __str__(self) -> str:
         path = [f"[{one}]" if isinstance(one, int) else f".{one:.100}" for one in reversed(self._places)]
         return f"`${''.join(path[:_PATH_PLACES_MAX])}{'...' * (len(path) > _PATH_PLACES_MAX)}` {self.problem}"

@@ -12,7 +12,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Literal, NoReturn, get_args, get_type_hints
+from typing import Literal, NoReturn, get_args, get_type_hints, override
 
 from corgi.base.cluster.address import parse_address
 from corgi.base.errors import CorgiError
@@ -141,9 +141,11 @@ def main(words: Sequence[str]) -> int:
 
 
 class _Parser(argparse.ArgumentParser):
+    @override
     def error(self, message: str) -> NoReturn:
         raise CorgiError("invalid-argument", message)
 
+    @override
     def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         return f"{super().format_help(formatter).replace('usage:', 'Usage:', 1)}\nconnection options:\n{HELP}\n"
 

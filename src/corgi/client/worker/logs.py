@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, override
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.log_format import JsonFormatter, TextFormatter
@@ -19,6 +19,7 @@ _RESERVED = {*vars(logging.makeLogRecord({})), "asctime", "facts", "time", "mono
 class _JsonFormatter(JsonFormatter):
     """Adds the fields that an application passes as ``extra``."""
 
+    @override
     def _facts(self, record: logging.LogRecord) -> dict[str, Any]:
         return {name: value for name, value in vars(record).items() if name not in _RESERVED} | super()._facts(record)
 

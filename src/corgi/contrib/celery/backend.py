@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar, override
 
 from celery import maybe_signature, signals, states
 from celery.app.task import Context
@@ -79,6 +79,7 @@ class CorgiBackend(private.Backend):
         self._chords_expire = getattr(self, "chord_expires", self.expires)
         signals.before_task_publish.connect(_store_retry, weak=False)
 
+    @override
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
@@ -170,6 +171,7 @@ class CorgiBackend(private.Backend):
         results = self._results(ResultNotStored)
         self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
+    @override
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
         """Read and write in one visit to the client's thread, unless the task already has a state."""
         if key != _key_being_stored.get():  # a group

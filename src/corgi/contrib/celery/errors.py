@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Any, Self, override
 
 import kombu.exceptions
 from celery.exceptions import BackendGetMetaError, BackendStoreError, TimeoutError
@@ -22,6 +22,7 @@ class ClusterUnavailable(kombu.exceptions.ConnectionError):  # type: ignore[misc
 
     in_doubt = False
 
+    @override
     def __str__(self) -> str:
         return str(self.reply_text)
 

@@ -14,7 +14,7 @@ import weakref
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from corgi import Corgi, CorgiError, Message, Received, Receiver, Subscription
 from corgi.contrib import jobs
@@ -180,6 +180,7 @@ class Queues(Source):
         self._held += leases
         return next(iter(await self._arrivals(leases)), None)
 
+    @override
     async def close(self) -> None:
         """Store the pending acknowledgements, and return the other messages without counting an attempt."""
         await super().close()

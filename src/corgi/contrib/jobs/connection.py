@@ -7,7 +7,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any, TypeVar, override
 
 from corgi import Corgi, CorgiError, connect
 from corgi._internal import (
@@ -107,12 +107,14 @@ class Connection(LazyClient):
                     logger.warning("waiting for the cluster to %s: %s", what, error)
             await asyncio.sleep(slow.next() if reported in _SLOW else RETRY_S)
 
+    @override
     async def close(self) -> None:
         """Close the client gracefully. The next call of `client` connects again."""
         await super().close()
         if self._for_retries is not None:
             await self._for_retries.close()
 
+    @override
     async def _dial(self) -> Corgi:
         try:
             mq = await super()._dial()

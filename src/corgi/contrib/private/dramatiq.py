@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from dramatiq import Message, MessageProxy
 from dramatiq.results.backend import ResultBackend
@@ -26,9 +26,11 @@ class Backend(ResultBackend):
     def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         raise NotImplementedError
 
+    @override
     def _get(self, message_key: str) -> Any:
         return self._read_result(message_key)
 
+    @override
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
         self._put_result(message_key, result, ttl)
 

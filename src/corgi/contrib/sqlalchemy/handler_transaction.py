@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, override
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
@@ -147,13 +147,16 @@ class _LentTransaction(sa.RootTransaction):
 
     __slots__ = ()
 
+    @override
     def commit(self) -> None:
         _deferred.set(self.connection)
 
+    @override
     def rollback(self) -> None:
         if _deferred.get() is None:
             super().rollback()
 
+    @override
     def close(self) -> None:
         """Leave the transaction to its owner."""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.errors import check
 from corgi.base.ids import Position, Slot
@@ -72,6 +72,7 @@ class _Page(_Block):
         self.numbers: array[int] = array("q")
 
     @property
+    @override
     def slots(self) -> Sequence[int]:
         return self.numbers
 

@@ -6,7 +6,7 @@ Both belong to one ballot and are discarded with it. Neither deals with takeover
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.cluster.replica_sets import may_change_set
@@ -226,6 +226,7 @@ class Undecided(NamedTuple):
     slot: Slot
     ballot: Ballot
 
+    @override
     def __str__(self) -> str:
         return (
             f"slot {self.slot}: the votes in ballot {ballot_round(self.ballot)}.{ballot_node(self.ballot)} are damaged"

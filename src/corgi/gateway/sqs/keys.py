@@ -17,7 +17,7 @@ import time
 from base64 import urlsafe_b64decode
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -45,6 +45,7 @@ class AccessKey(NamedTuple):
     secret: str
     token: str
 
+    @override
     def __repr__(self) -> str:
         return f"AccessKey(id={self.id!r})"
 

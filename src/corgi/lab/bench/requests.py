@@ -10,7 +10,7 @@ import asyncio
 import os
 import time
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, cast, override
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.records import encode_batch
@@ -173,14 +173,17 @@ class _Connection(asyncio.BufferedProtocol):
         self._sent_at = time.perf_counter()
         self._write()
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._session.hello("corgi bench")
         self._write()
 
+    @override
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._session.get_buffer(sizehint)
 
+    @override
     def buffer_updated(self, nbytes: int) -> None:
         for correlation, message, _ in self._session.received(nbytes):
             if isinstance(message, ErrorReply):
@@ -192,6 +195,7 @@ class _Connection(asyncio.BufferedProtocol):
         if self._session.failure is not None:
             self._end(self._session.failure)
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._end(CorgiError("unreachable", "the node closed the connection"))
 

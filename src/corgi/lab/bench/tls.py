@@ -11,7 +11,7 @@ import statistics
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from corgi.base.auth.node_names import default_name
 from corgi.client.corgi import Corgi, connect
@@ -43,6 +43,7 @@ class TlsCluster(LocalCluster):
         """The URL for clients that use TLS."""
         return resolve(self.native, tls=TLS(ca=self.ca)).url()
 
+    @override
     def ports_known(self) -> None:
         self.options = replace(self.options, configuration=self.certify() + 'tls_mode = "prefer"')
 

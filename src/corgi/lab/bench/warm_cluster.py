@@ -9,6 +9,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from typing import override
 
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import STOP_TIMEOUT_S, LocalNode, close_pipes
@@ -40,6 +41,7 @@ class WarmCluster(LocalCluster):
             assert process.stdout is not None
             process.stdout.readline()
 
+    @override
     def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
         if not self._waiting:
             return super().launch(node, arguments)
@@ -47,6 +49,7 @@ class WarmCluster(LocalCluster):
         print(json.dumps([str(node.log), *arguments]), file=process.stdin, flush=True)
         return process
 
+    @override
     def stop(self, *, grace_s: float = STOP_TIMEOUT_S) -> None:
         while self._waiting:
             process = self._waiting.pop()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, override
 
 from msgspec import structs
 
@@ -45,6 +45,7 @@ class Producer(Client):
         self._fill = self._chance.randbytes(job.size).hex()[: job.size]
         self._tasks: set[asyncio.Task[None]] = set()
 
+    @override
     async def run(self) -> None:
         job = self._job
         async with connect(job.servers, publish_timeout=min(PUBLISH_TIMEOUT_S, job.patience_s)) as mq:
@@ -103,6 +104,7 @@ class Consumer(Client):
         super().__init__(job, recorder, stop)
         self._positions = dict.fromkeys(range(job.partitions), 0)
 
+    @override
     async def run(self) -> None:
         job = self._job
         async with connect(job.servers, request_timeout=REQUEST_TIMEOUT_S) as mq:
@@ -137,6 +139,7 @@ class Consumer(Client):
 class RandomReader(Client):
     """Repeatedly subscribes to a random partition at a random offset and reads a few records."""
 
+    @override
     async def run(self) -> None:
         job = self._job
         visit = 0
@@ -188,6 +191,7 @@ class RandomReader(Client):
 class Administrator(Client):
     """Repeatedly creates and deletes one topic, while a second connection checks whether it exists."""
 
+    @override
     async def run(self) -> None:
         servers = self._job.servers
         async with (

@@ -10,7 +10,7 @@ import shutil
 import signal
 import ssl
 import subprocess
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.lab.chaos.links import LOOPBACK
@@ -44,6 +44,7 @@ class ChaosCluster(LocalCluster):
         return network
 
     @property
+    @override
     def native(self) -> str:
         """The addresses at which clients reach the nodes."""
         return ",".join(self.client_address(node) for node in self.nodes)
@@ -62,17 +63,21 @@ class ChaosCluster(LocalCluster):
         """The path of the namespace that clients must enter, or an empty string if the network has no namespaces."""
         return self._namespaces.path(CLIENTS) if self._namespaces is not None else ""
 
+    @override
     def host(self, number: int) -> str:
         return self._namespaces.host(number) if self._namespaces is not None else super().host(number)
 
+    @override
     def program(self, node: LocalNode) -> tuple[str, ...]:
         program = super().program(node)
         return (*program, IN_NAMESPACE, self._namespaces.path(node.node)) if self._namespaces is not None else program
 
+    @override
     def ports_known(self) -> None:
         if self._namespaces is None:
             self._proxies = Proxies({node.node: node.port for node in self.nodes})
 
+    @override
     def peer_address(self, member: LocalNode, *, dialled_by: LocalNode) -> str:
         if dialled_by.node >= member.node:
             return member.native  # the lower id dials
@@ -80,6 +85,7 @@ class ChaosCluster(LocalCluster):
         port = member.port if self._proxies is None else self._proxies.port(dialled_by.node, member.node)
         return f"{host}:{port}"
 
+    @override
     def client_address(self, member: LocalNode) -> str:
         if self._proxies is not None:
             return f"{LOOPBACK}:{self._proxies.port(CLIENTS, member.node)}"
@@ -106,6 +112,7 @@ class ChaosCluster(LocalCluster):
             raise CorgiError("timeout", f"node {number} did not end {TERMINATE_S:.0f} s after SIGTERM") from None
         self.ended()
 
+    @override
     def kill(self, number: int) -> float:
         self._paused.discard(number)
         at = super().kill(number)
@@ -150,6 +157,7 @@ class ChaosCluster(LocalCluster):
         for number in list(self._paused):
             self.resume(number)
 
+    @override
     def stop(self, *, grace_s: float = 3.0) -> None:
         self.resume_all()
         super().stop(grace_s=grace_s)

@@ -12,6 +12,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Sequence
+from typing import override
 from urllib.parse import quote, urlencode
 
 from corgi.base.cluster.address import Address
@@ -32,14 +33,17 @@ class GeneratedCluster(ChaosCluster):
     """A ``ChaosCluster`` whose clients log in with the administrator's certificate."""
 
     @property
+    @override
     def native(self) -> str:
         """A URL with the nodes' addresses and the credentials."""
         return f"{TLS_SCHEME}://{super().native}?{urlencode(self._credentials(), quote_via=quote)}"
 
     @property
+    @override
     def direct(self) -> str:
         return self.native
 
+    @override
     def tls_context(self) -> ssl.SSLContext:
         files = self._credentials()
         return dialling_context(files["ca"], files["cert"], files["key"])
@@ -48,12 +52,14 @@ class GeneratedCluster(ChaosCluster):
         folder = self.options.folder / FILES / ADMIN
         return {"ca": str(folder / CA_FILE), "cert": str(folder / CLIENT_CERT), "key": str(folder / CLIENT_KEY)}
 
+    @override
     def _write_files(self) -> None:
         machines = [Address(node.host, node.port) for node in self.nodes]
         site = Site(cluster=self.cluster_id, servers=",".join(map(str, machines)))
         for node, folder in zip(self.nodes, create_cluster(self.options.folder / FILES, site, machines), strict=True):
             node.config = folder / CONFIG_FILE
 
+    @override
     def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
         """Start the node with the arguments of its unit, instead of those of a local cluster."""
         unit = node.config.with_name(UNIT_FILE).read_text(encoding="utf-8")

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Sequence
-from typing import cast
+from typing import cast, override
 
 OUT, IN = 0, 1  # from the dialling side, and towards it
 BUFFERED_BYTES_MAX = 4 << 20  # above this the proxy stops reading, so the sender's own buffers fill
@@ -128,30 +128,36 @@ class _End(asyncio.Protocol):
         self._free_at = 0.0  # when a throttled connection may forward again
         self._timer: asyncio.TimerHandle | None = None
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._link.opened(self)
         if self._direction == OUT:
             self._link.accepted(self)
 
+    @override
     def data_received(self, data: bytes) -> None:
         if not self._waiting and self._link.is_clear(self._direction) and self.other:
             self.other.write(data)
             return
         self._wait(data)
 
+    @override
     def eof_received(self) -> bool:
         return False
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
         self._wait(None)
 
+    @override
     def pause_writing(self) -> None:
         if self.other is not None and self.other._transport is not None:
             with contextlib.suppress(RuntimeError):
                 self.other._transport.pause_reading()
 
+    @override
     def resume_writing(self) -> None:
         if self.other is not None:
             self.other.resume_reading()

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Iterator
-from typing import Literal, cast
+from typing import Literal, cast, override
 
 from corgi.base.errors import CorgiError
 from corgi.lab.chaos.command_process import CommandProcess
@@ -54,35 +54,44 @@ class Namespaces(PacketNetwork):
         """The path of the namespace from which every node is always reachable."""
         return self._paths[-1]
 
+    @override
     def hold(self, source: int, target: int) -> None:
         self._set(source, target, self._condition(source, target)._replace(blocked=True))
 
+    @override
     def slow(self, source: int, target: int, delay_s: float) -> None:
         self._set(source, target, self._condition(source, target)._replace(delay_s=delay_s))
 
+    @override
     def drop_large(self, source: int, target: int, bytes_max: int) -> None:
         self._set(source, target, self._condition(source, target)._replace(bytes_max=bytes_max))
 
+    @override
     def throttle(self, source: int, target: int, bytes_per_s: int) -> None:
         self._set(source, target, self._condition(source, target)._replace(bytes_per_s=bytes_per_s))
 
+    @override
     def lose(self, source: int, target: int, *, loss: float, twice: float, astray: float) -> None:
         condition = self._condition(source, target)
         self._set(source, target, condition._replace(loss=loss, twice=twice, astray=astray))
 
+    @override
     def refuse(self, one: int, other: int) -> None:
         for source, target in ((one, other), (other, one)):
             self._set(source, target, self._condition(source, target)._replace(refused=True))
 
+    @override
     def reset(self, one: int, other: int) -> None:
         self._apply(one, other, reset=True)
 
+    @override
     def heal(self, *, reset: bool = False) -> None:
         """Heal all links. TCP retransmits lost packets, and with ``reset`` those are answered with a reset."""
         for (source, target), condition in list(self._conditions.items()):
             del self._conditions[source, target]
             self._apply(source, target, reset=reset and condition.blocked)
 
+    @override
     def close(self) -> None:
         self._process.close()
 

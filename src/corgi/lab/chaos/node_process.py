@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 from unittest import mock
 
 from corgi.base.cluster.command import Buffer
@@ -107,6 +107,7 @@ class WrongClock(MonotonicClock):
     def __init__(self, faults: InjectedFaults) -> None:
         self._faults = faults
 
+    @override
     def wall_ms(self) -> int:
         return super().wall_ms() + self._faults.settings.clock_ms
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import cast
+from typing import cast, override
 
 from corgi.lab.chaos.command_process import CommandProcess
 from corgi.lab.chaos.links import IN, LOOPBACK, OUT
@@ -43,35 +43,42 @@ class Proxies(Network):
         """Return the port of a link. ``dialling`` is CLIENTS or the lower node id."""
         return self._ports[self._links[dialling, listening]]
 
+    @override
     def hold(self, source: int, target: int) -> None:
         number, direction = self._direction(source, target)
         self._states[number].blocked[direction] = True
         self._apply(number)
 
+    @override
     def slow(self, source: int, target: int, delay_s: float) -> None:
         number, direction = self._direction(source, target)
         self._states[number].delay_s[direction] = delay_s
         self._apply(number)
 
+    @override
     def drop_large(self, source: int, target: int, bytes_max: int) -> None:
         number, direction = self._direction(source, target)
         self._states[number].bytes_max[direction] = bytes_max
         self._apply(number)
 
+    @override
     def throttle(self, source: int, target: int, bytes_per_s: int) -> None:
         number, direction = self._direction(source, target)
         self._states[number].bytes_per_s[direction] = bytes_per_s
         self._apply(number)
 
+    @override
     def refuse(self, one: int, other: int) -> None:
         number, _ = self._direction(one, other)
         self._states[number].refused = True
         self._apply(number)
 
+    @override
     def reset(self, one: int, other: int) -> None:
         number, _ = self._direction(one, other)
         self._apply(number, reset=True)
 
+    @override
     def heal(self, *, reset: bool = False) -> None:
         """Heal all links. Held data is delivered, or with ``reset`` discarded together with its connections."""
         for number, state in enumerate(self._states):
@@ -82,6 +89,7 @@ class Proxies(Network):
                     self._send(number, _State([True, True]), reset=True)
                 self._apply(number)
 
+    @override
     def close(self) -> None:
         self._process.close()
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal
+from typing import Any, Literal, override
 
 from msgspec import structs
 
@@ -47,6 +47,7 @@ class QueueProducer(Client):
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: dict[str, SendLine] = {}  # sends of the timers that are stored and not cancelled
 
+    @override
     async def run(self) -> None:
         job = self._job
         async with connect(job.servers, request_timeout=REQUEST_TIMEOUT_S) as mq:
@@ -149,6 +150,7 @@ class _QueueWork(Worker):
 
     attempts = ATTEMPTS
 
+    @override
     def _life(self, message: Any) -> str:
         last, life = self._lives.get(message.key, (-1, 1))
         if message.offset < last:
@@ -178,6 +180,7 @@ class QueueReader(_QueueWork):
 
     group = "inbox"
 
+    @override
     async def run(self) -> None:
         async with connect(self._job.servers, request_timeout=REQUEST_TIMEOUT_S) as mq:
             while not self._stop.is_set():

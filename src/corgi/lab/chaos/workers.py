@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.options import Semantics
@@ -38,6 +38,7 @@ class Worker(Client):
         super().__init__(job, recorder, stop)
         self._lives: dict[Any, tuple[Any, int]] = {}  # by unit: the current assignment, and its number
 
+    @override
     async def run(self) -> None:
         job = self._job
         try:
@@ -105,6 +106,7 @@ class ExactlyOnce(Worker):
     semantics = EXACTLY_ONCE
     made = OUT
 
+    @override
     async def _work(self, message: Any) -> Any:
         await super()._work(message)
         value = f"{self.made}.{name_of(message.value)}"
@@ -123,6 +125,7 @@ class ExactlyOnceAcross(ExactlyOnce):
     group = "far"
     made = FAR
 
+    @override
     def _partition(self, of_input: int) -> int:
         return (of_input + 1) % self._job.partitions
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, override
 
 from corgi.lab.history.tally import Tally
 
@@ -45,6 +45,7 @@ class Partition(NamedTuple):
     topic: str
     number: int
 
+    @override
     def __str__(self) -> str:
         return f"{self.topic}/{self.number}"
 
@@ -82,6 +83,7 @@ class Send:
     def due(self) -> float:
         return self.scheduled if self.scheduled >= 0 else self.invoked
 
+    @override
     def __str__(self) -> str:
         return f"{self.producer} {self.partition} #{self.sequence}+{len(self.values)} {self.status}@{self.offset}"
 
@@ -147,6 +149,7 @@ class Transaction(NamedTuple):
     invoked: float
     ended: float
 
+    @override
     def __str__(self) -> str:
         return f"a transaction of {self.process} with {len(self.messages)} messages ({self.status})"
 
@@ -167,6 +170,7 @@ class Checkpoint(NamedTuple):
     def passes(self, offset: int) -> bool:
         return offset < self.offset or any(first <= offset < end for first, end in self.ranges)
 
+    @override
     def __str__(self) -> str:
         above = f" and {len(self.ranges)} ranges" if self.ranges else ""
         return f"the checkpoint of {self.group} in {self.partition} at {self.offset}{above}"
@@ -188,6 +192,7 @@ class Call(NamedTuple):
     invoked: float
     ended: float
 
+    @override
     def __str__(self) -> str:
         change = {"read": f"{self.old!r}", "write": f"{self.new!r}"}.get(self.action, f"{self.old!r} to {self.new!r}")
         span = f"{self.invoked:.3f} to " + (f"{self.ended:.3f} s" if self.ended >= 0 else "no end")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
@@ -25,11 +26,13 @@ class SimDerivedFiles(MemoryFiles):
         self.files = self._disk.derived
         self.starting = True
 
+    @override
     def read(self, name: str, offset: int, length: int) -> bytes:
         if not self.starting and self._disk.stuck_until > self._process.world.now:
             raise TimeoutError
         return super().read(name, offset, length)
 
+    @override
     def append(self, name: str, data: bytes, done: Stored) -> None:
         if self._disk.full:
             self._soon(lambda: done(CorgiError("disk-full", "no space is left")))

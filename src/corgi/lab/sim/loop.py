@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple, override
 
 from corgi.lab.sim.world import World
 
@@ -34,6 +34,7 @@ class SimTask(asyncio.Task[T]):
         self.number = number  # first, because the base class adds the task to a set
         super().__init__(coro, **options)
 
+    @override
     def __hash__(self) -> int:
         return self.number
 
@@ -102,9 +103,11 @@ class SimLoop(asyncio.BaseEventLoop):
 
     # ---- the part of AbstractEventLoop that the SDK uses; the rest concerns sockets
 
+    @override
     def time(self) -> float:
         return self._world.now + self._beyond_s
 
+    @override
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
@@ -115,11 +118,13 @@ class SimLoop(asyncio.BaseEventLoop):
 
     call_soon_threadsafe = call_soon  # a simulated machine has one thread
 
+    @override
     def call_later(
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
+    @override
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
@@ -129,9 +134,11 @@ class SimLoop(asyncio.BaseEventLoop):
         self._arm()
         return handle
 
+    @override
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
+    @override
     def create_task(
         self,
         coro: Coroutine[Any, Any, T],
@@ -144,22 +151,28 @@ class SimLoop(asyncio.BaseEventLoop):
         task: asyncio.Task[T] = factory(self, coro, name=str(name), context=context, eager_start=bool(eager_start))
         return task
 
+    @override
     def get_debug(self) -> bool:
         return False
 
+    @override
     def set_debug(self, enabled: bool) -> None:
         """Do nothing: debug mode measures real time."""
 
+    @override
     def is_running(self) -> bool:
         return True
 
+    @override
     def is_closed(self) -> bool:
         """Return whether the run is over."""
         return self._over
 
+    @override
     def __del__(self) -> None:
         """Do nothing: there are no resources to release."""
 
+    @override
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._over:
             error = context.get("exception")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from corgi.base.batches.objects import Listed, Span, slot_in
 from corgi.base.errors import CorgiError
@@ -101,6 +101,7 @@ class Bucket(Contents):
         """Return the name of each object, without the markers and the ownership records."""
         return {key: name for name in self.objects if (key := _key_of(name)) is not None}
 
+    @override
     def put(self, name: str, content: bytes) -> CorgiError | None:
         if self.full:
             return CorgiError("backup-store-failed", "the bucket is full")
@@ -108,6 +109,7 @@ class Bucket(Contents):
             self._on_object(*key, content)
         return super().put(name, content)
 
+    @override
     def get(self, name: str, span: Span | None) -> bytes | None:
         content = super().get(name, span)
         self.sent_bytes += len(content or b"")

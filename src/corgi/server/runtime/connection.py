@@ -14,7 +14,7 @@ from collections import deque
 from contextlib import suppress
 from enum import IntEnum
 from functools import partial
-from typing import Protocol, cast
+from typing import Protocol, cast, override
 
 from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
@@ -124,6 +124,7 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     # Called by the event loop
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(CLIENT_OUTPUT_LOW - 1, CLIENT_OUTPUT_LOW - 1)
@@ -146,11 +147,13 @@ class FrameConnection(asyncio.BufferedProtocol):
     def certificate_times(self) -> CertificateTimes:
         return certificate_times(self._transport if self.certificate else None)
 
+    @override
     def get_buffer(self, sizehint: int) -> memoryview:
         """Input is dropped after the end. The TLS layer delivers all that it has read, also after a failure."""
         is_dropped = self._ending or self.receiver.failure is not None
         return self._scratch.view if is_dropped else self.receiver.get_buffer(sizehint)
 
+    @override
     def buffer_updated(self, nbytes: int) -> None:
         self.bytes_received += nbytes
         is_dropped = self._ending or self.receiver.failure is not None
@@ -184,17 +187,21 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._turn_bytes = 0
             self.hold(Hold.FAIRNESS)
 
+    @override
     def eof_received(self) -> None:
         """Treat a half-close as the end of the connection."""
         self._lost()
         self.abort()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost()
 
+    @override
     def pause_writing(self) -> None:
         """Do nothing. ``flush`` checks the buffer size itself."""
 
+    @override
     def resume_writing(self) -> None:
         self._drained()
 

@@ -11,7 +11,7 @@ import logging
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, override
 
 from corgi.base.auth.credentials import Derivation
 from corgi.base.cluster.command import Buffer
@@ -275,6 +275,7 @@ class KafkaListener(Listening):
         if self.may_warn():
             logger.warning("Kafka client %s: %s [%s]", connection.remote, error.message, error.code)
 
+    @override
     def make_connection(self) -> FrameConnection:
         receiver = KafkaReceiver(self._scratch, REQUEST_BYTES_MAX)
         connection = FrameConnection(self._turn, self._scratch, CLIENT_OUTPUT_MAX, receiver)
@@ -285,11 +286,13 @@ class KafkaListener(Listening):
         """Schedule the delayed response to a failed login, or the end of a closing connection."""
         self._turn.loop.call_later(delay_s, call)
 
+    @override
     def dismiss(self, connection: FrameConnection, error: CorgiError, within_s: float) -> None:
         owner = connection.owner
         assert isinstance(owner, KafkaPort)
         owner.dismiss(error, within_s)
 
+    @override
     def check_connection(self, connection: FrameConnection, now: float) -> None:
         owner = connection.owner
         assert isinstance(owner, KafkaPort)

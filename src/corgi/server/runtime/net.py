@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, override
 
 from corgi.base.auth.certificate_times import CertificateTimes
 from corgi.base.auth.sasl import TOKEN_BYTES_MAX
@@ -434,11 +434,13 @@ class Listener(Listening):
         if error.code != "closed" and self.may_warn():
             logger.warning("connection from %s refused: %s [%s]", connection.remote, error.message, error.code)
 
+    @override
     def make_connection(self) -> FrameConnection:
         connection = FrameConnection(self._turn, self._scratch, CLIENT_OUTPUT_MAX)
         connection.owner = Unidentified(connection, self, self._turn.loop.time())
         return connection
 
+    @override
     def dismiss(self, connection: FrameConnection, error: CorgiError, within_s: float) -> None:
         owner = connection.owner
         if isinstance(owner, ClientPort):
@@ -447,6 +449,7 @@ class Listener(Listening):
         else:
             owner.protocol_failed(error)
 
+    @override
     def check_connection(self, connection: FrameConnection, now: float) -> None:
         owner = connection.owner
         if isinstance(owner, ClientPort):

@@ -18,7 +18,7 @@ import contextlib
 import ssl
 import threading
 from collections.abc import Callable, Iterable
-from typing import Any, cast
+from typing import Any, cast, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -116,6 +116,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
 
     # Called by the TCP transport
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._tcp = cast("asyncio.Transport", transport)
         self.host = (transport.get_extra_info("peername") or ("",))[0]
@@ -123,9 +124,11 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         if self._server_name is not None:
             self._schedule(self)
 
+    @override
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._ciphertext if self._established else self._ciphertext[:HANDSHAKE_READ_BYTES]
 
+    @override
     def buffer_updated(self, nbytes: int) -> None:
         data = self._ciphertext[:nbytes]
         if self._closed:
@@ -143,9 +146,11 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
                 self._tcp.pause_reading()
             self._schedule(self)
 
+    @override
     def eof_received(self) -> bool | None:
         return self._inner.eof_received()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._closed = True
         self._buffered.clear()
@@ -153,17 +158,21 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._resolved(self)
         self._release().connection_lost(exc)
 
+    @override
     def pause_writing(self) -> None:
         self._inner.pause_writing()
 
+    @override
     def resume_writing(self) -> None:
         self._inner.resume_writing()
 
     # Called by the inner protocol
 
+    @override
     def write(self, data: Buffer) -> None:
         self.writelines((data,))
 
+    @override
     def writelines(self, list_of_data: Iterable[Buffer]) -> None:
         session = self._session
         if self._closed:
@@ -186,40 +195,50 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         else:
             self._send()
 
+    @override
     def get_write_buffer_size(self) -> int:
         size = self._tcp.get_write_buffer_size()
         return size + sum(map(len, self._buffered)) if self._buffered else size
 
+    @override
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._tcp.set_write_buffer_limits(high, low)
 
+    @override
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._session if name == "ssl_object" else self._tcp.get_extra_info(name, default)
 
+    @override
     def pause_reading(self) -> None:
         self._tcp.pause_reading()
 
+    @override
     def resume_reading(self) -> None:
         self._tcp.resume_reading()
 
+    @override
     def can_write_eof(self) -> bool:
         return True
 
+    @override
     def write_eof(self) -> None:
         """Send TLS's close_notify and end the output. Further input is discarded."""
         if not self._closed:
             self._notify_close()
             self._tcp.write_eof()
 
+    @override
     def close(self) -> None:
         if not self._closed:
             self._notify_close()
         self._tcp.close()
 
+    @override
     def abort(self) -> None:
         self._closed = True
         self._tcp.abort()
 
+    @override
     def is_closing(self) -> bool:
         return self._closed or self._tcp.is_closing()
 

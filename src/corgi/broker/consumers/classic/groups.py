@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
+from typing import override
 
 from corgi.base.errors import NOT_LEADER, UNSETTLED, CorgiError
 from corgi.base.ports import ClientSession
@@ -143,6 +144,7 @@ class ClassicGroups(Service):
 
     # -- timers --------------------------------------------------------------------------------------------------------
 
+    @override
     def advance(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
             _, _, coordinated = heappop(self._timers)
@@ -150,11 +152,13 @@ class ClassicGroups(Service):
             if not coordinated.dropped:
                 self._mark(coordinated)
 
+    @override
     def next_deadline(self) -> float | None:
         if self._dirty:
             return self._host.clock.now()
         return self._timers[0][0] if self._timers else None
 
+    @override
     def flush(self) -> None:
         """Drive the dirty groups at the end of an iteration. Those beyond the time budget wait for the next one."""
         if not self._dirty:

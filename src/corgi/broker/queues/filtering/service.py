@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
+from typing import override
 
 from corgi.base.ids import TopicId
 from corgi.base.topics.filters import filters_in
@@ -32,6 +33,7 @@ class Filtering(Service):
         led.when_ended.append(self._ended)
         led.when_refiltered.append(self._refiltered)
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         for name in names:
             topic = self._host.meta.topics.get(name)
@@ -43,6 +45,7 @@ class Filtering(Service):
             self._is_checking = True
             self._host.driver.spawn(self._check_periodically())
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         if not self._begun:  # topics that were restored from a snapshot are not announced
             self._begun = True

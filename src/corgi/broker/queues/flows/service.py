@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from functools import partial
+from typing import override
 
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
@@ -296,16 +297,19 @@ class Flows(Service):
 
     # The leaders
 
+    @override
     def values_applied(self, group: PaxosGroup) -> None:
         if group.id in self._leaders:
             for leader in list(self._leaders[group.id].values()):
                 leader.changed()
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         self.values_applied(group)
         if group.replica.leading:
             self.topics_changed([name for name in self._host.meta.topics.by_name if is_steps_name(name)])
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         topics = self._host.meta.topics
         for source in filter(None, map(topics.get, sorted(set(map(source_of_steps, names))))):
@@ -313,6 +317,7 @@ class Flows(Service):
                 if self._is_due(source, partition):
                     self._start((source.topic, partition))
 
+    @override
     def restart(self) -> None:
         self.topics_changed(self._host.meta.topics.by_name)
 
@@ -359,9 +364,11 @@ class Flows(Service):
             self._starting.setdefault(key, self._host.clock.now() + delay_s)
             self.wake()
 
+    @override
     def next_deadline(self) -> float | None:
         return min(self._starting.values()) if self._starting else None
 
+    @override
     def advance(self, now: float) -> None:
         if not self._starting:
             return

@@ -7,6 +7,8 @@ because it could then follow a later record about the job.
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import CHECKPOINTS
 from corgi.base.jobs.trace_records import CommitDetail
@@ -27,6 +29,7 @@ class EndingNotes(Service):
         self._host = host
         self._led = led
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         unrecorded = group.machine.settled.changed.unrecorded
         while unrecorded:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from typing import override
 
 from msgspec.structs import replace
 
@@ -196,6 +197,7 @@ class JobOutcomes(Service):
         await self._led.barrier(part)
         return results
 
+    @override
     def values_applied(self, group: PaxosGroup) -> None:
         if group.id in self._watches:
             for watch in list(self._watches[group.id].values()):

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import chain
 from math import inf
+from typing import override
 
 import msgspec
 
@@ -87,11 +88,13 @@ class BatchWakeUps(Service):
         self._starting: dict[str, None] = {}
         led.when_settled.append(self._settled)
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         if group.replica.leading:
             self._settled(group, [key for key, settled in group.machine.settled.items() if settled.tries.postponed])
             self._start_wakers()
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         """Start the wakers that ``_settled`` has asked for, which runs in another service's scope."""
         if self._starting:
@@ -108,6 +111,7 @@ class BatchWakeUps(Service):
             elif name != topic.name and group.replica.leading:
                 self._starting[name] = None
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         """A node may apply a partition's postponements before it knows the topic."""
         for name in names:
@@ -121,6 +125,7 @@ class BatchWakeUps(Service):
             if name not in self._wakers:
                 self.host.driver.spawn(self._run(name))
 
+    @override
     def restart(self) -> None:
         self.topics_changed(self.host.meta.topics.by_name)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, UNSETTLED
 from corgi.base.ids import Offset
@@ -326,9 +326,11 @@ class Leasing(Service):
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
+    @override
     def next_deadline(self) -> float | None:
         return self._retry_at if self._retries else None
 
+    @override
     def advance(self, now: float) -> None:
         if self._retries and now >= self._retry_at:
             retries, self._retries = self._retries, []

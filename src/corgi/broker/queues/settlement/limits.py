@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
 from itertools import filterfalse, islice
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
@@ -136,6 +137,7 @@ class Limits(Service):
                 locked += [at for taker in (work.timed, *work.shares.values()) for at in taker.out]
         return min([start, *[offset for offset in locked if offset >= log.start]])
 
+    @override
     def topics_changed(self, names: Collection[str]) -> None:
         self._expected_groups.topics_changed(names)
         for name in names:
@@ -144,14 +146,17 @@ class Limits(Service):
             if topic and topic.settings.queues and (topic.settings.queue_dead_letters or has_limits(topic.settings)):
                 self._limited[name] = topic.topic
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         if not self._begun:  # topics that were restored from a snapshot are not announced
             self._begun = True
             self.topics_changed(self._router.topics.by_name)
 
+    @override
     def next_deadline(self) -> float | None:
         return self._check_at if self._limited or self._checks else None
 
+    @override
     def advance(self, now: float) -> None:
         """Check every consumer group of the topics with limits, whether it has workers or not."""
         if now < self._check_at or not (self._limited or self._checks):

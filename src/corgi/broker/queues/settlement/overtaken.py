@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import islice
+from typing import override
 
 from corgi.base.support.offset_ranges import Ranges
 from corgi.broker.queues.endings import Endings
@@ -39,6 +40,7 @@ class OvertakenGroups(Service):
         self._endings = endings
         self._warned_at: dict[tuple[str, int], float] = {}
 
+    @override
     def leader_changed(self, group: PaxosGroup) -> None:
         """Report the deletions that no settlement has recorded: the previous leader may have died before it did."""
         machine = group.machine
@@ -49,6 +51,7 @@ class OvertakenGroups(Service):
                 if log is not None and settled.next_open(settled.floor) < log.start:
                     self._report(group, Overtaken(key, settled, settled.floor, log.start))
 
+    @override
     def applied(self, group: PaxosGroup) -> None:
         overtaken = group.machine.settled.changed.overtaken
         while overtaken:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
-from typing import Protocol, cast
+from typing import Protocol, cast, override
 
 import msgspec
 
@@ -121,6 +121,7 @@ class Settling(Service):
         self._audit = audit
         self._warn_at = 0.0
 
+    @override
     def gauges(self) -> dict[str, float]:
         sizes = [
             (len(work.dispatch.settled.tries), tries_max(self._host.groups[part.group].level))

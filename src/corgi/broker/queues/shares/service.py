@@ -19,7 +19,7 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import groupby
 from operator import itemgetter
-from typing import cast
+from typing import cast, override
 
 from corgi.base.errors import BY_NUMBER, INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId, Offset
@@ -510,6 +510,7 @@ class Shares(Service):
                 if share.session.fetching is not None:
                     self._led.schedule.wake(share)
 
+    @override
     def client_closed(self, client: ClientSession) -> None:
         for session in self._sessions.values():
             if session.client is client:
@@ -519,6 +520,7 @@ class Shares(Service):
     def session_count(self) -> int:
         return len(self._sessions)
 
+    @override
     def advance(self, now: float) -> None:
         """Answer fetches whose wait is over, and close the sessions of disconnected members."""
         while self._deadlines and self._deadlines[0][0] <= now:
@@ -535,11 +537,13 @@ class Shares(Service):
             elif self._prefetchers[session].is_overdue(now):
                 self._end_prefetch(session)
 
+    @override
     def next_deadline(self) -> float | None:
         if not self._sessions:
             return None
         return min(self._check_at, self._deadlines[0][0]) if self._deadlines else self._check_at
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"share_members": float(len(self._sessions))}
 

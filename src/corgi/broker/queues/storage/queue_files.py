@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections import Counter
 from functools import partial
 from heapq import nsmallest
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.batches.batch import MAGIC, parse_header
 from corgi.base.batches.compiled_codec import Encoder, encoder
@@ -309,5 +309,6 @@ class QueueFiles(Service):
                 name = f"{log.topic}-{log.partition}-{self._serial}.queue"
                 self._files[log, queue] = QueueFile(self, indexer, queue, name)
 
+    @override
     def gauges(self) -> dict[str, float]:
         return {"queue_files": sum(bool(file.size) for file in self._files.values()), "queue_file_bytes": self.bytes}

@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast, override
 
 import msgspec
 
@@ -95,6 +95,7 @@ class BatchCallbacks(ResultRunner):
         source.waits_for_space = False
         await self.run(source, self._await_jobs, None)
 
+    @override
     def _hide_token(self, copy: Delivered[Any]) -> None:
         """This runner's own handler needs the token."""
 
@@ -173,6 +174,7 @@ class BatchCallbacks(ResultRunner):
             if isinstance(outcome, BaseException):
                 raise outcome
 
+    @override
     async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         job, states = cast("_Ended", returned)
         token = job_results.token_of(message.headers) or b""

@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Container, Hashable, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, override
 
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
@@ -79,10 +79,12 @@ class BatchRunner(HandlerRunner):
         self._collecting = 0
 
     @property
+    @override
     def idle(self) -> bool:
         """Whether a handler waits for its batch to fill, even if a delivery has just woken it."""
         return self._collecting > 0
 
+    @override
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         """Cancel the batches with such messages. A thread continues, because its other messages are still its own."""
         self._monitor.revocations += 1
@@ -93,6 +95,7 @@ class BatchRunner(HandlerRunner):
                 attempt.revoked = True
                 task.cancel()
 
+    @override
     def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
         """Mark the handlers' copies. A coroutine is cancelled only if no other message of its batch is left."""
         for attempt, task in self._workers.items():
@@ -104,6 +107,7 @@ class BatchRunner(HandlerRunner):
                 attempt.revoked = True
                 task.cancel()
 
+    @override
     async def _work(self, attempt: Attempt) -> None:
         task = attempt.task
         while not (attempt.is_task_exposed or self._is_ending()):
@@ -310,5 +314,6 @@ class BatchRunner(HandlerRunner):
         self._source.ack_batch(messages)
 
     @staticmethod
+    @override
     def _for_thread(jobs: Any) -> object:
         return list(map(blocking_copy, jobs))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, cast, override
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
@@ -72,6 +72,7 @@ class LendingRunner(ResultRunner):
         if attempt.timeout is not None and attempt.timeout_s and not attempt.timeout.expired():
             attempt.timeout.reschedule(self._loop.time() + attempt.timeout_s)
 
+    @override
     def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
         """A thread that waits would not notice that its message is marked."""
         super().cancelled(messages)
@@ -79,6 +80,7 @@ class LendingRunner(ResultRunner):
             if self.is_interrupted(attempt) and self._is_in_thread(cast("QueueMessage", attempt.message)):
                 lender.evict(0)
 
+    @override
     def _drain(self) -> None:
         super()._drain()
         for lender in list(self._lent.values()):

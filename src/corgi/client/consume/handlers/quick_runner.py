@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from sys import getrefcount
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 from weakref import getweakrefcount
 
 from corgi.client.consume.delivered import Delivered
@@ -43,9 +43,11 @@ class QuickRunner(HandlerRunner):
     _is_check_scheduled = False
 
     @property
+    @override
     def idle(self) -> bool:
         return len(self._idle) > self._deferred_wakeups
 
+    @override
     def notify(self, count: int = 1) -> None:
         if count <= WAKEUPS_MAX or not self._plain_await or self._ended.is_set():
             super().notify(count)
@@ -53,6 +55,7 @@ class QuickRunner(HandlerRunner):
         super().notify(1)
         self._deferred_wakeups += count - 1
 
+    @override
     def _become_idle(self) -> asyncio.Future[None]:
         self._deferred_wakeups = 0
         return super()._become_idle()
@@ -64,6 +67,7 @@ class QuickRunner(HandlerRunner):
             count, self._deferred_wakeups = self._deferred_wakeups, 0
             super().notify(count)
 
+    @override
     async def _attempt(self, attempt: Attempt, message: Delivered[Any]) -> None:
         if self._deferred_wakeups and not self._is_check_scheduled:
             self._is_check_scheduled = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import job_results
@@ -49,21 +49,25 @@ class ResultRunner(HandlerRunner):
         self._codec = codec
         self._progress = ProgressWriter(shell, {topic: target.name for topic, target in targets.items()})
 
+    @override
     def _start(self, source: Source, handler: Handlers, stop: asyncio.Event | None) -> None:
         super()._start(source, handler, stop)
         self._passes_results = self._plain_await = False
 
+    @override
     def _add_worker(self) -> Attempt:
         attempt = super()._add_worker()
         attempt.progress = self._progress.report
         return attempt
 
+    @override
     async def _shut_down(self) -> None:
         try:
             await super()._shut_down()
         finally:
             await self._progress.close()
 
+    @override
     def _call(self, attempt: Attempt, copy: Any, results: Results | None) -> Awaitable[object]:
         """Skip a request that has expired while it was prefetched."""
         expires_ms = expiry_of(copy.headers) if copy.header(job_results.REQUEST) else None
@@ -81,6 +85,7 @@ class ResultRunner(HandlerRunner):
     def _hide_token(self, copy: Delivered[Any]) -> None:
         copy.headers = hiding_token(copy.headers)
 
+    @override
     async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         token = job_results.token_of(message.headers)
         if token is None or message.topic not in self._targets:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from queue import SimpleQueue
-from typing import Any, ClassVar, ParamSpec, TypeVar
+from typing import Any, ClassVar, ParamSpec, TypeVar, override
 
 from corgi.client.hosts.django_connections import as_request
 
@@ -66,6 +66,7 @@ def future_safe(function: Callable[P, T]) -> Callable[P, T]:
 class _Call(Future[Any]):
     is_abandoned = False
 
+    @override
     def cancel(self) -> bool:
         self.is_abandoned = True
         return super().cancel()
@@ -81,6 +82,7 @@ class _Call(Future[Any]):
 class HandlerPool(ThreadPoolExecutor):
     """An executor for an application's code."""
 
+    @override
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         return super().submit(as_request(function), *args, **kwargs)
 
@@ -103,6 +105,7 @@ class DaemonPool(ThreadPoolExecutor):
         self._calls: set[_Call] = set()  # the unfinished ones
         self._waiting: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
+    @override
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         start_greenlet = DaemonPool.start_greenlet
         if start_greenlet is None and self._started <= len(self._calls) and self._started < self._size:
@@ -114,6 +117,7 @@ class DaemonPool(ThreadPoolExecutor):
         (start_greenlet or self._waiting.put)(partial(call.run, partial(as_request(function), *args, **kwargs)))
         return call
 
+    @override
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if cancel_futures:
             for call in self._calls.copy():

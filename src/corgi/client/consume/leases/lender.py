@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Iterator, Sequence
 from itertools import islice, zip_longest
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
@@ -281,9 +281,11 @@ class _Partition(HeldMessages):
 
     # HeldMessages
 
+    @override
     def reached_head(self, messages: list[QueueMessage]) -> None:
         self.ready += messages
 
+    @override
     def forget(self, messages: Sequence[QueueMessage]) -> None:
         for message in messages:
             self.deadlines.pop(message.offset, None)
@@ -291,12 +293,14 @@ class _Partition(HeldMessages):
 
     # Listener
 
+    @override
     def held(self) -> Sequence[Offset]:
         return list(map(Offset, self.open)) if self._lender.keeps_leases else ()
 
     def busy(self) -> Sequence[Offset]:
         return self.started(unreported=False)
 
+    @override
     def taken(self, message: Taken, payload: memoryview) -> None:
         self.forget([self.open[offset] for offset in message.settled if offset in self.open])
         self.work.spent.difference_update(message.settled)
@@ -309,28 +313,34 @@ class _Partition(HeldMessages):
                 self._exhausted.append(held)
         self._lender.update()
 
+    @override
     def attached(self) -> None:
         super().attached()
         if not self._lender.keeps_leases:
             self.lost()
         self._lender.update()
 
+    @override
     def withdraw(self) -> None:
         self.forget(list(self._unstarted()))
 
+    @override
     def cancel(self, offsets: Sequence[Offset]) -> None:
         """A message that the consumer has received stays until it is settled or expires."""
         self.forget([message for message in self._unstarted() if message.offset in offsets])
         self._lender.update()
 
+    @override
     def lapsed(self) -> None:
         self.lost()
 
+    @override
     def lost(self) -> None:
         self.deadlines.clear()
         self.forget_all()
         self._lender.update()
 
+    @override
     def failed(self, error: CorgiError) -> None:
         self._lender.error = self._lender.error or error
         self.lost()

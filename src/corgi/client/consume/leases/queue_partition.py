@@ -13,7 +13,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, cast, override
 
 from corgi.base.errors import CorgiError, error_from_number, write_error
 from corgi.base.ids import Offset
@@ -190,6 +190,7 @@ class QueuePartition(HeldMessages):
         else:
             message.state = RESERVED
 
+    @override
     def reached_head(self, messages: list[QueueMessage]) -> None:
         self._events.reached_head(self, messages)
 
@@ -200,12 +201,14 @@ class QueuePartition(HeldMessages):
 
     # Listener
 
+    @override
     def held(self) -> Sequence[Offset]:
         return cast("list[Offset]", [*self.open, *self._pending.offsets()])
 
     def busy(self) -> Sequence[Offset]:
         return [*self.started(unreported=False), *map(Offset, self._pending.offsets())]
 
+    @override
     def taken(self, message: Taken, payload: memoryview) -> None:
         if message.settled:
             self._handed_over(message.settled)
@@ -214,6 +217,7 @@ class QueuePartition(HeldMessages):
         self.admit(message, payload, skipped=self._failed_queues)
         self._events.delivered(self, len(self.open) - before, sum(message.lengths))
 
+    @override
     def attached(self) -> None:
         self.attached_once = True
         if self._term != self.work.term:
@@ -228,6 +232,7 @@ class QueuePartition(HeldMessages):
             self._report_releases(None)
         self._events.attached(self)
 
+    @override
     def lapsed(self) -> None:
         with self._starting:
             dropped = self._drop([one for one in self.open.values() if not self._survives(one)])
@@ -240,11 +245,13 @@ class QueuePartition(HeldMessages):
         """A settlement is sent until it is answered, and would free the key of a redelivery that is still running."""
         return message.committing or message.rejected or bool(message.state and self._events.survives(message))
 
+    @override
     def withdraw(self) -> None:
         with self._starting:
             self._drop([message for message in self.open.values() if not message.state])
         self._events.lost(self, 0)
 
+    @override
     def cancel(self, offsets: Sequence[Offset]) -> None:
         with self._starting:
             messages = [one for one in map(self.open.get, offsets) if one is not None and not one.cancelled]
@@ -256,6 +263,7 @@ class QueuePartition(HeldMessages):
         if messages:
             self._events.cancelled([message for message in messages if message.state])
 
+    @override
     def lost(self) -> None:
         count, self._revocations = len(self.open), self._revocations + 1
         self.forget_all()
@@ -267,6 +275,7 @@ class QueuePartition(HeldMessages):
             self._report(self.watchers.keys() - self._pending.in_flight, error)
         self._events.lost(self, count)
 
+    @override
     def failed(self, error: CorgiError) -> None:
         self._reattaching = False
         self.abandon(error)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, override
 
 import msgspec
 from msgspec import Meta
@@ -106,6 +106,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     history: Annotated[str, Meta(max_length=2 * HISTORY_BYTES)] = ""
     token: Annotated[bytes, Meta(min_length=TOKEN_CHARACTERS, max_length=TOKEN_CHARACTERS)] | None = None
 
+    @override
     def __str__(self) -> str:
         return base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
 

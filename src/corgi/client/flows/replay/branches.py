@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 thread_branch: ContextVar[Branch | None] = ContextVar("corgi_thread_branch", default=None)  # of a ``job.sync`` call
 
@@ -126,21 +126,25 @@ class Watched(Coroutine[Any, Any, Any]):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)
 
+    @override
     def __await__(self) -> Any:
         return self
 
     def __next__(self) -> Any:
         return self._resume(self._coroutine.send, None)
 
+    @override
     def send(self, value: Any) -> Any:
         return self._resume(self._coroutine.send, value)
 
+    @override
     def throw(self, *error: Any) -> Any:
         try:
             return self._resume(self._coroutine.throw, error[1 if len(error) > 1 and error[1] is not None else 0])
         finally:
             del error  # its traceback keeps this frame
 
+    @override
     def close(self) -> None:
         self._coroutine.close()
 

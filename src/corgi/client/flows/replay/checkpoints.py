@@ -19,7 +19,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, override
 from weakref import WeakSet
 
 from corgi.base.jobs.flows import Entry, EntryKind, Parent
@@ -166,6 +166,7 @@ class _TransactionTries(Tries):
     def _this_try(self) -> str:
         return f"{self._journal.token.decode()}/{self._operation.generation}"
 
+    @override
     async def _try(self) -> None:
         """Take the module's steps. ``outcome`` calls this again if another attempt has taken the row away."""
         flow, job, token = self._flow, self._flow.job, self._journal.token

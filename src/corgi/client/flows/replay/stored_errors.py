@@ -14,7 +14,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from types import MemberDescriptorType
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn, cast, override
 from uuid import UUID
 
 import msgspec
@@ -76,10 +76,12 @@ class _Lost:
     def __init__(self, attributes: dict[str, Any], refuse: Callable[[], NoReturn]) -> None:
         object.__setattr__(self, "_parts", (attributes, refuse))
 
+    @override
     def __getattribute__(self, name: str) -> Any:
         attributes, refuse = object.__getattribute__(self, "_parts")
         return attributes[name] if name in attributes else refuse()
 
+    @override
     def __repr__(self) -> str:
         return "<not stored>"
 

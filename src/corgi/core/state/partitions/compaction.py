@@ -21,7 +21,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Container, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base import errors, levels
 from corgi.base.batches.batch import (
@@ -329,10 +329,12 @@ class PendingTimers(NewestOffsets):
         super().__init__()
         self._state = state
 
+    @override
     def get(self, key: bytes) -> int:
         timer = self._state.timers.by_id.get(key)
         return _BEYOND_ALL_OFFSETS if timer is None else timer.offset
 
+    @override
     def has_parts(self, record: DecodedRecord) -> bool:
         if record.value is None or (count := message_count(record.value)) < 2:
             return False

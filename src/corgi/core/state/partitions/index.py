@@ -17,7 +17,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.batches.batch import PREFIX
 from corgi.base.batches.chunks import Directory
@@ -268,6 +268,7 @@ class PartitionLog:
         self._epochs: list[LeaderEpoch] = []
         self._epoch_starts: list[Offset] = []
 
+    @override
     def __repr__(self) -> str:
         return f"PartitionLog({self.topic}/{self.partition} [{self.start}, {self.end}) {self.count} batches)"
 

@@ -13,7 +13,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from corgi.base.support.offset_ranges import Range, ranges_of
 
@@ -197,14 +197,17 @@ class RetryTable(Mapping[int, Try]):
         self._firsts = firsts  # the first offset of each page
         self._count = count
 
+    @override
     def __len__(self) -> int:
         return self._count
 
+    @override
     def __iter__(self) -> Iterator[int]:
         for page in self._pages:
             for first, end in zip(page.firsts, page.ends, strict=True):
                 yield from range(first, end)
 
+    @override
     def __getitem__(self, offset: int) -> Try:
         location = self._locate(offset)
         if location is None:
@@ -212,6 +215,7 @@ class RetryTable(Mapping[int, Try]):
         page, row = location
         return page.at(row)
 
+    @override
     def get(self, offset: int, default: None = None, /) -> Try | None:  # type: ignore[override]
         location = self._locate(offset)
         if location is None:
@@ -219,9 +223,11 @@ class RetryTable(Mapping[int, Try]):
         page, row = location
         return page.at(row)
 
+    @override
     def __contains__(self, offset: object) -> bool:
         return bool(self._count) and isinstance(offset, int) and self._locate(offset) is not None
 
+    @override
     def __repr__(self) -> str:
         return f"RetryTable({self._count} entries)"
 

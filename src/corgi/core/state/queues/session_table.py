@@ -8,6 +8,7 @@ the latest changes beside them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import override
 
 CHANGES_MAX = 128  # beside the shared entries; a table with fewer entries than this is simply copied
 
@@ -22,15 +23,18 @@ class _Amended(Mapping[str, int]):
         self.changes = changes
         self._count = count
 
+    @override
     def __getitem__(self, session: str) -> int:
         timeout_ms = self.changes[session] if session in self.changes else self.base[session]
         if timeout_ms is None:
             raise KeyError(session)
         return timeout_ms
 
+    @override
     def __iter__(self) -> Iterator[str]:
         return iter(self.merged())
 
+    @override
     def __len__(self) -> int:
         return self._count
 

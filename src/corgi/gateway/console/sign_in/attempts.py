@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 import re
 import secrets
-from typing import NamedTuple
+from typing import NamedTuple, override
 from urllib.parse import quote, unquote
 
 from corgi.base.errors import CorgiError
@@ -26,6 +26,7 @@ class Attempt(NamedTuple):
     verifier: str
     destination: str
 
+    @override
     def __repr__(self) -> str:
         return f"Attempt(destination={self.destination!r})"
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, override
 from urllib.parse import quote, urlencode
 
 from corgi._internal import Pause, oauth, provider_timeout_s, request_json
@@ -54,6 +54,7 @@ class Tokens(NamedTuple):
     refresh: str
     lifetime_s: int
 
+    @override
     def __repr__(self) -> str:
         return f"Tokens(lifetime_s={self.lifetime_s})"
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from typing import NamedTuple
+from typing import NamedTuple, override
 from urllib.parse import quote, unquote
 
 from corgi.gateway.callers import SESSION_COOKIE
@@ -45,6 +45,7 @@ class ProviderSession(NamedTuple):
     def is_due(self, now: float) -> bool:
         return bool(self.refresh_token) and self.renew_at <= now < self.ends_at
 
+    @override
     def __repr__(self) -> str:
         return f"ProviderSession(ends_at={self.ends_at})"
 

@@ -7,6 +7,7 @@ value or find that a value was freed.
 from __future__ import annotations
 
 import math
+from typing import override
 
 from corgi.base import errors
 from corgi.base.batches.objects import is_object
@@ -39,6 +40,7 @@ class BackupClient(Client):
         super().__init__(context, "backup")
         self._cluster = cluster
 
+    @override
     def start(self) -> None:
         super().start()
         self._tick()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, override
 
 from corgi.base import errors
 from corgi.base.ids import Offset, TopicId
@@ -146,6 +146,7 @@ class ClassicMember(Client):
         self._stalled = False  # it has stalled, and will commit without a heartbeat first
         self._changes_at = self.world.now + self.chance.expovariate(1 / LIFE_S)
 
+    @override
     def __str__(self) -> str:
         return f"{self.describe()}: {self._step.__name__} as {self.identity} in generation {self.generation}"
 
@@ -153,13 +154,16 @@ class ClassicMember(Client):
     def identity(self) -> str:
         return self.instance or self._member
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(BEAT_S * self.chance.random(), self._tick)
 
+    @override
     def lost(self) -> None:
         self._asking = False
 
+    @override
     def connected(self) -> None:
         self._asking = False
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import override
 
 from corgi.base import errors
 from corgi.base.batches.batch import parse_header
@@ -158,6 +159,7 @@ class PacedClient(Client, ABC):
         super().__init__(context, name)
         self.interval = interval
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(self.interval * self.chance.random(), self._tick)

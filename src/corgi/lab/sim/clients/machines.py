@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.core.client import Client
@@ -53,6 +53,7 @@ class LoopLink(SimLink):
         self.machine = shell.machine
         self.session = self._session
 
+    @override
     def request(self, message: WireMessage, payload: Any, done: Done) -> None:
         machine = self.machine
         machine.asked(message)
@@ -66,12 +67,15 @@ class LoopLink(SimLink):
         else:
             super().request(message, payload, answered)
 
+    @override
     def answered(self, session: SimSession, correlation: int, reply: WireMessage, payload: bytes) -> None:
         self.machine.take(partial(SimLink.answered, self, session, correlation, reply, payload))
 
+    @override
     def pushed(self, session: SimSession, message: WireMessage, payload: bytes) -> None:
         self.machine.take(partial(SimLink.pushed, self, session, message, payload))
 
+    @override
     def disconnected(self, session: SimSession) -> None:
         self.machine.take(partial(SimLink.disconnected, self, session))
 
@@ -111,6 +115,7 @@ class SimShell(Shell):
         call(*arguments)
         self.wake()
 
+    @override
     def dial(self, address: Address) -> None:
         self.loop.call_later(DIAL_S * (0.5 + self.chance()), self._dialed, address)
 
@@ -123,6 +128,7 @@ class SimShell(Shell):
             self.links = [*(other for other in self.links if other.up), link]
         link.report_dialed(address)
 
+    @override
     def fail(self, fault: Exception) -> None:
         self.machine.failed(f"internal error in the SDK: {fault!r}")
         self.core.fail(CorgiError("internal-error", repr(fault)))

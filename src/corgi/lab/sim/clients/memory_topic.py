@@ -8,6 +8,7 @@ node, except in memory groups that, according to the ledger, continued after a m
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import override
 
 from corgi.base import errors
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
@@ -48,10 +49,12 @@ class MemoryTopicWriter(Client):
         self._made = 0
         self._busy = False
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(INTERVAL_S, self._tick)
 
+    @override
     def idle(self) -> bool:
         return not self._busy
 
@@ -114,9 +117,11 @@ class MemoryTopicReader(AtOneNode):
         self._position = 0
         self._found: dict[int, bytes] = {}
 
+    @override
     def idle(self) -> bool:
         return self._partition == PARTITIONS
 
+    @override
     def connected(self) -> None:
         self._next()
 

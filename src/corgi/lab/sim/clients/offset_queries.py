@@ -6,6 +6,8 @@ requested separately.
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base import errors
 from corgi.base.ids import TopicId
 from corgi.lab.history.model import Bound, Partition
@@ -33,13 +35,16 @@ class OffsetUser(Client):
         self._trims: dict[Partition, tuple[TopicId, int]] = {}  # requested but not confirmed
         self._busy = False
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(self.interval, self._tick)
 
+    @override
     def idle(self) -> bool:
         return not self._trims
 
+    @override
     def describe(self) -> str:
         return f"{super().describe()}: to delete {self._trims}"
 

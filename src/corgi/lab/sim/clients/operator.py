@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from functools import partial
+from typing import override
 
 from corgi.base.ids import NodeId
 from corgi.lab.sim.clients.client import Client
@@ -36,6 +37,7 @@ class Operator(Client):
         self._makes_topic = self.chance.random() < 0.4
         self._token = self._incarnation = b""  # of the joining machine
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(self.chance.random() * 2.0, self._tick)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
@@ -34,6 +34,7 @@ class RenamedSource(CorgiSource):
         self._names = names
         self._stalled = stalled
 
+    @override
     async def fetch(
         self, lane: int, positions: Sequence[Position], bytes_max: int, wait_s: float
     ) -> dict[tuple[str, int], Fetched]:
@@ -43,11 +44,13 @@ class RenamedSource(CorgiSource):
             await asyncio.sleep(wait_s)
         return {place: one for place, one in found.items() if place[0] not in stalled}
 
+    @override
     async def topics(self) -> dict[str, SourceTopic]:
         found = [one for name, one in (await super().topics()).items() if name in self._names]
         self._infos = {STANDBY + one.name: self._infos[one.name] for one in found}
         return {STANDBY + one.name: one._replace(name=STANDBY + one.name) for one in found}
 
+    @override
     async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
         """Put each copy into the other Paxos group, because the ids of timers are unique in a group."""
         found = await super().settings(names, replicas)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import override
 
 from corgi.lab.history.model import Partition
 from corgi.lab.sim.clients.client import Client
@@ -40,9 +41,11 @@ class Inspector(Client):
         self._todo.append((message, callback))
         self._next()
 
+    @override
     def connected(self) -> None:
         self._next()
 
+    @override
     def lost(self) -> None:
         self._asked = False
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base import errors
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import PRODUCER_WINDOW
@@ -52,15 +54,18 @@ class IdempotentProducer(PacedClient):
         self._retry_s = RETRY_S
         self._resend_due = False  # one timer for all failures, or their number would defeat the backoff
 
+    @override
     def idle(self) -> bool:
         return not any(lane.unsettled for lane in self.lanes.values())
 
+    @override
     def describe(self) -> str:
         open_sends = [str(send) for lane in self.lanes.values() for send, _, _ in lane.unsettled]
         return f"{super().describe()}: {open_sends}"
 
     # ---- making batches
 
+    @override
     def act(self) -> None:
         self._choose_lanes()
         if self.identity is not None and self.lanes:
@@ -175,6 +180,7 @@ class IdempotentProducer(PacedClient):
 
     # ---- connection
 
+    @override
     def connected(self) -> None:
         if self.identity is None:
             self.ask(InitProducer(), b"", self._introduced)
@@ -202,9 +208,11 @@ class PlainProducer(PacedClient):
         self._made = 0
         self._open = 0
 
+    @override
     def idle(self) -> bool:
         return self._open == 0
 
+    @override
     def act(self) -> None:
         places = [place for place in self.context.partitions() if self.topic in ("", place[0].topic)]
         if not places or self.session is None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base import errors
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.lab.history.model import Bound, Partition, Read
@@ -64,11 +66,13 @@ class Reader(Client):
 class Poller(Reader):
     """Sends one long poll after another, each for several partitions."""
 
+    @override
     def start(self) -> None:
         super().start()
         self._asked = False
         self.world.after(0.2, self._poll)
 
+    @override
     def connected(self) -> None:
         self._poll()
 
@@ -114,6 +118,7 @@ class Poller(Reader):
 class Subscriber(Reader):
     """Subscribes with little credit, and subscribes again after a reconnect."""
 
+    @override
     def start(self) -> None:
         super().start()
         self._subscriptions: dict[int, Partition] = {}
@@ -121,6 +126,7 @@ class Subscriber(Reader):
         self._used: dict[int, int] = {}  # bytes received since credit was last granted
         self.world.after(0.2, self._poll)
 
+    @override
     def connected(self) -> None:
         self._subscriptions = {}
         for partition in self.positions:
@@ -177,6 +183,7 @@ class Subscriber(Reader):
         else:
             self._subscribe(partition)
 
+    @override
     def push(self, message: WireMessage, payload: bytes) -> None:
         if isinstance(message, Deliver):
             partition = self._subscriptions.get(message.subscription)
@@ -197,6 +204,7 @@ class EndAsker(Client):
         super().__init__(context, name)
         self.interval = interval
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(self.interval, self._tick)
@@ -232,6 +240,7 @@ class AtOneNode(Client):
         super().__init__(context, f"{name} {node}")
         self.node = node
 
+    @override
     def _connect(self) -> None:
         self._connecting = False
         self.session = self.context.connections.connect(self.node, self)
@@ -252,9 +261,11 @@ class Drainer(AtOneNode):
         self._position = 0
         self.trouble = 0
 
+    @override
     def connected(self) -> None:
         self._next()
 
+    @override
     def idle(self) -> bool:
         return not self._todo
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from corgi.base import errors
 from corgi.base.errors import CorgiError
@@ -224,11 +224,13 @@ class ShareMember(Client):
     def identity(self) -> str:
         return f"{self.name}.{self._lives}"
 
+    @override
     def start(self) -> None:
         super().start()
         self._changes_at = self.world.now + self.chance.expovariate(1 / LIFE_S)
         self.world.after(PAUSE_S * self.chance.random(), self._tick)
 
+    @override
     def lost(self) -> None:
         """Forget the held messages. Their locks remain, but the share session is gone."""
         self.group.cut_off(self)

@@ -7,6 +7,8 @@ topic id, so a recreated topic must not contain the records of its predecessor.
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.base import errors
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch
@@ -43,9 +45,11 @@ class TopicUser(PacedClient):
         self._ids: dict[str, TopicId] = {}
         self._positions: dict[Partition, int] = {}
 
+    @override
     def idle(self) -> bool:
         return not self._busy
 
+    @override
     def act(self) -> None:
         if self._busy or self.session is None:
             return

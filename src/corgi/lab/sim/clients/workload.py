@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import override
 
 from corgi.base import errors
 from corgi.lab.history.model import OK, Partition
@@ -47,6 +48,7 @@ class Administrator(Client):
         self.todo: list[tuple[str, Topic]] = []
         self._doubtful = False  # an earlier attempt of the current task may have succeeded
 
+    @override
     def start(self) -> None:
         super().start()
         self.world.after(0.5, self._poll)
@@ -57,9 +59,11 @@ class Administrator(Client):
         if len(self.todo) == 1:
             self._next()
 
+    @override
     def connected(self) -> None:
         self._next()
 
+    @override
     def idle(self) -> bool:
         return not self.todo
 

@@ -6,6 +6,8 @@ clock is down for 9 s.
 
 from __future__ import annotations
 
+from typing import override
+
 from corgi.lab.sim.clients.poll_topic import PollTopic
 from corgi.lab.sim.clients.timed_topic import TimedTopic
 from corgi.lab.sim.faults import CLOCK_KINDS
@@ -26,6 +28,7 @@ class Clocks(Scenario):
     required = ("messages_polled",)
     checks = ("early", "late", "schedule-missed", "dedup-late", "poll-early", "poll-late", "waits-for-clocks")
 
+    @override
     def start(self) -> None:
         self.spawn("timer client", TimedTopic(self.context).run)
         self.spawn("job publisher", PollTopic(self.context, self.spawn).run)

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from random import Random
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -73,10 +73,12 @@ class Compaction(Scenario):
         self._clean_by = inf
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         """Compact whatever can be removed, in one Paxos group."""
         return replace(drawn, groups=1, clock_skew=False, compaction_bytes_min=1)
 
+    @override
     def start(self) -> None:
         self.cluster.on_apply.append(self.model.applied)
         self.spawn("application", self._run)
@@ -176,6 +178,7 @@ class Compaction(Scenario):
                 return [f"{one} is still stored at level {machine.level}" for one in self.model.waste(log)[:1]]
         return []
 
+    @override
     def unfinished(self) -> list[str]:
         waiting = super().unfinished()
         if self.model.stable < len(self.model.records):
@@ -185,6 +188,7 @@ class Compaction(Scenario):
         self._clean_by = min(self._clean_by, self.world.now + CLEAN_S)
         return self._waste() if self.world.now < self._clean_by else []
 
+    @override
     def verify(self) -> None:
         records = self.model.records
         self.cluster.count("changelog_records", len(records))

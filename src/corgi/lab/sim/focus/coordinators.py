@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from typing import override
 
 from corgi.base.cluster.command import Buffer, Command, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
@@ -49,6 +50,7 @@ class Coordinators(Scenario):
         self._names = (f"group-{number}" for number in count())
         self._seen: set[tuple[CursorKey, int]] = set()  # the owner epochs that any replica has applied
 
+    @override
     def start(self) -> None:
         self.cluster.on_apply.append(self._applied)
         for number in range(CLIENTS):

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from typing import override
 
 from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import Ballot, GroupId, Slot, ballot_node
@@ -53,6 +54,7 @@ class Durations(Scenario):
     required = ("durations_ended",)
     checks = ("duration-early", "duration-late")
 
+    @override
     def start(self) -> None:
         self._is_lease = self.chance.random() < 0.5
         self._chosen_at: list[float] = []  # when each slot was first applied

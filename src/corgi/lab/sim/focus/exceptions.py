@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from corgi.base.ids import GroupId
 from corgi.broker.node.node import Node
@@ -45,6 +45,7 @@ class Exceptions(Scenario):
     required = ("exceptions_injected",)
     checks = ("lost-write", "queue-lost", "queue-again", "torn-transaction")
 
+    @override
     def start(self) -> None:
         self.world.at(START_S, self._inject)
 

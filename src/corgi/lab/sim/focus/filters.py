@@ -16,7 +16,7 @@ from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
@@ -52,6 +52,7 @@ class Filters(Scenario):
     required = ("filtered_messages_handled",)
     checks = ("filter-leak", "filter-loss", "filter-order", "filter-count")
 
+    @override
     def start(self) -> None:
         self._numbers = count()
         self._widening = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from random import Random
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.lab.sim.cluster import ClusterOptions
 from corgi.lab.sim.focus.scenario import Scenario
@@ -20,5 +20,6 @@ class EmptyDisks(Scenario):
     checks = ("founded-twice",)
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, nodes=chance.choice((3, 3, 5)))

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
@@ -45,6 +45,7 @@ class Gaps(Scenario):
     required = ("reads_beside_transactions",)
     checks = ("gap-skipped", "gap-uncommitted")
 
+    @override
     def start(self) -> None:
         for topic in SETTINGS:
             self.spawn(topic, _Partition(self, topic).run)

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import GROUPS_DEFAULT, KIB
@@ -62,6 +62,7 @@ class Growth(Scenario):
         self._writing = True
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(
             drawn,
@@ -73,6 +74,7 @@ class Growth(Scenario):
             imbalance_bytes_min=32 * KIB,
         )
 
+    @override
     def start(self) -> None:
         self.spawn("operator", self._operate)
 

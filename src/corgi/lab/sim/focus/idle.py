@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from random import Random
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -89,9 +89,11 @@ class Idle(Scenario):
         self._extended = False
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, nodes=chance.choice((1, drawn.nodes)), compaction_bytes_min=1)
 
+    @override
     def start(self) -> None:
         self.spawn("application", self._run)
 
@@ -181,11 +183,13 @@ class Idle(Scenario):
         nodes = [process.node for node in self.cluster.members if (process := self.cluster.process_of(node))]
         return any(node.wall_ms() - node.timekeeper.deletion_ms() > CLOCK_STEP_MS for node in nodes)
 
+    @override
     def unfinished(self) -> list[str]:
         if self.world.now >= self._late_at and not self._extended and self._holds_deletions():
             self._late_at, self._extended = self._late_at + CLOCK_HOLD_S, True
         return super().unfinished() or (self._pending() if self.world.now < self._late_at else [])
 
+    @override
     def verify(self) -> None:
         pending, now = self._pending() if self.world.now >= self._late_at else [], self.world.now
         self.tally.judge("idle-timer", len(self._topics) - len(pending))

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -52,9 +52,11 @@ class LeaseRules(Scenario):
     checks = ("lease-broken", "lease-repeated", "lease-charged")
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, groups=1, clock_skew=False)
 
+    @override
     def start(self) -> None:
         self._attempts = Attempts()
         self._timed: dict[bytes | int, tuple[object, float]] = {}  # by queue: a confirmed timed lease, and its deadline
@@ -66,6 +68,7 @@ class LeaseRules(Scenario):
         self.cluster.on_apply += [self._attempts.applied, self._applied]
         self.spawn("publisher", self._publish)
 
+    @override
     def unfinished(self) -> list[str]:
         if self._left or not self._published:
             return [f"{self._left} jobs are unsettled"]

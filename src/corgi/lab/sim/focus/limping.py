@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, override
 
 from corgi.base.cluster.impairments import Impairment
 from corgi.base.ids import NodeId, ballot_node
@@ -57,6 +57,7 @@ class Limping(Scenario):
     checks = ("limping-gap", "limping-unnamed", "limping-leads", "limping-takeover")
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         usual = ClusterOptions()
         return replace(
@@ -70,6 +71,7 @@ class Limping(Scenario):
             apply_per_turn=usual.apply_per_turn,
         )
 
+    @override
     def start(self) -> None:
         self._everywhere = self.chance.random() < EVERYWHERE_SHARE
         self._kind = self.chance.choice(EVERYWHERE if self._everywhere else list(CAUSES))
@@ -91,6 +93,7 @@ class Limping(Scenario):
         for limp in self._limps:
             limp.begin()
 
+    @override
     def heal(self) -> None:
         for limp in self._limps:
             limp.end()
@@ -165,6 +168,7 @@ class Limping(Scenario):
         if self.world.now > self._began_at + SETTLED_AFTER_S:
             self._reported.update(*[node.election.progress.impairments() for node in nodes])
 
+    @override
     def verify(self) -> None:
         since = self._began_at + (0.0 if self._everywhere else SETTLED_AFTER_S)
         changes = [change for change in self._leaders if change[0] > since]

@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from random import Random
+from typing import override
 
 from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
@@ -60,11 +61,13 @@ class MajorityDamage(Scenario):
         self._damaged: set[Slot] = set()
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         scrubbing = chance.choice((0, 96 * KIB))
         roomy = replace(drawn, window_slots=8, flight_bytes_max=64 * KIB)  # for several losing votes
         return replace(roomy, tail_bytes_max=4 * KIB, far_slots=chance.choice((20, 20, 4096)), scrub_bytes_s=scrubbing)
 
+    @override
     def start(self) -> None:
         self.spawn("operator", self._operate)
 

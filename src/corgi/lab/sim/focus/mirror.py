@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext, suppress
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
@@ -45,6 +46,7 @@ class Mirroring(Scenario):
         self._source = ModelSource(self.world.stream("mirror source"))
         self._promoted = False
 
+    @override
     def start(self) -> None:
         self.spawn("operator", self._operate)
         for name in ("mirror 1", "mirror 2"):

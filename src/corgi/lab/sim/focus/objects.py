@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -48,9 +48,11 @@ class Objects(Scenario):
     checks: ClassVar[tuple[str, ...]] = ("object-missing", "object-orphaned")
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, object_bytes=chance.choice((1_000, 4_000)))
 
+    @override
     def start(self) -> None:
         self.watch_store()
         self.spawn("operator", self._alter_topics)
@@ -64,10 +66,12 @@ class Objects(Scenario):
         self.cluster.on_apply.append(self._check_references)
         self.world.after(1.0, self._disturb_stores)
 
+    @override
     def heal(self) -> None:
         for bucket in self.cluster.buckets.values():
             bucket.heal()
 
+    @override
     def unfinished(self) -> list[str]:
         """Wait until no Paxos group has orphans in its store."""
         if self.world.now >= self._sweep_at:
@@ -83,10 +87,12 @@ class Objects(Scenario):
         idle = [] if self.cluster.coverage["objects_committed"] else ["nothing was uploaded"]
         return super().unfinished() + idle + [f"object-orphaned: {name}" for name in orphans]
 
+    @override
     def needs_dates(self) -> bool:
         """An orphan is deleted by its age, and batches are uploaded by theirs."""
         return bool(self.unfinished())
 
+    @override
     def verify(self) -> None:
         for group in self.referenced:
             self._check_present(group)

@@ -13,6 +13,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
+from typing import override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -56,6 +57,7 @@ class Overload(Scenario):
     checks = ("overload-copies", "overload-latency", "overload-takeover")
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         usual = ClusterOptions(groups=GROUPS, clock_skew=False, flight_bytes_max=256 * KIB, value_bytes_max=32 * KIB)
         if chance.random() < 1 / 3:
@@ -63,6 +65,7 @@ class Overload(Scenario):
         delay_s = chance.choice((0.001, 0.02))
         return replace(usual, network=NetworkOptions(delay_min=delay_s, bytes_per_s=chance.choice(BYTES_PER_S)))
 
+    @override
     def start(self) -> None:
         self._sizes: dict[tuple[int, Slot], int] = {}
         self._longest_s = 0.0
@@ -115,6 +118,7 @@ class Overload(Scenario):
 
         await asyncio.gather(*[publish(number % GROUPS) for number in range(MESSAGES_IN_FLIGHT)])
 
+    @override
     def verify(self) -> None:
         needed = (len(self.cluster.members) - 1) * sum(self._sizes.values())
         carried = self.cluster.network.delivered_bytes

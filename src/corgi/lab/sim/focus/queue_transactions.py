@@ -17,7 +17,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
@@ -49,6 +49,7 @@ class QueueTransactions(Scenario):
     required = ("queue_transactions_committed",)
     checks = ("uncommitted-job", "torn-jobs", "receipt-count", "miscounted-jobs")
 
+    @override
     def start(self) -> None:
         self._numbers = count()
         self._offered: set[bytes] = set()  # the orders whose commit was requested

@@ -7,7 +7,7 @@ lost. A seed takes a few seconds.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.ids import GroupId, NodeId, Slot
@@ -25,6 +25,7 @@ class Failovers(Scenario):
     faults_s = 7.0
     checks = ("queue-lost", "queue-again", "queue-attempts")
 
+    @override
     def start(self) -> None:
         self._applied: dict[GroupId, tuple[Slot, int]] = {}  # the newest slot, and the attempts recorded up to it
         self.cluster.on_apply.append(self._lose_reply)

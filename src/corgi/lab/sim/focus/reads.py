@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.ids import GroupId, NodeId, Slot
@@ -55,6 +55,7 @@ class Reads(Scenario):
         self._applied_to: Counter[GroupId] = Counter()  # on any node
         self._deafness: _Deafness | None = None
 
+    @override
     def start(self) -> None:
         self.cluster.on_apply.append(self._applied)
         self._step()
@@ -150,6 +151,7 @@ class ReadsAndMoves(Reads):
     workloads: ClassVar[Mapping[str, object]] = {"sets": True}
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, nodes=5)
 

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 from itertools import count, permutations
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from msgspec.structs import replace
 
@@ -77,19 +77,23 @@ class Recovery(Scenario):
         self._receipts: list[str] = []
         self._new: RecoveredCluster | None = None
 
+    @override
     def start(self) -> None:
         self.spawn("old publisher", self._publish_old)
         self.spawn("old worker", self._lease_old)
         self.world.at(self.chance.uniform(1.0, self.faults_s - OLD_RUNS_S - LAG_S), self._choose_survivors)
 
+    @override
     def unfinished(self) -> list[str]:
         if self._new is None:
             return ["no recovery has succeeded"]
         return super().unfinished() + ([] if self._is_healthy(self._new) else self._new.describe())
 
+    @override
     def replicas_equal(self) -> bool:
         return super().replicas_equal() and (self._new is None or self._new.replicas_equal())
 
+    @override
     def verify(self) -> None:
         if self._new is not None:
             self._new.compare_states()

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Awaitable
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import job_results
@@ -52,6 +52,7 @@ class Results(Scenario):
     required = ("submitted_jobs",)
     checks = ("outcome-differs", "outcome-wrong", "callback-count", "callback-early", "callback-wrong")
 
+    @override
     def start(self) -> None:
         self._numbers = count()
         self._ledger = OutcomeLedger(self.tally, self.context.violate)

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -60,6 +60,7 @@ class Standby(Scenario):
     required = ("standby_promotions",)
     checks = ("standby-lost", "standby-differs", "handover-repeats", "handover-open")
 
+    @override
     def start(self) -> None:
         self._planned = self.chance.random() < 0.5
         self._stored: dict[bytes, tuple[int, int]] = {}  # the partition and offset of each job
@@ -77,6 +78,7 @@ class Standby(Scenario):
         self.cluster.on_apply.extend((self._note_copies, self._note_promotions))
         self.spawn("operator", self._operate)
 
+    @override
     def needs_dates(self) -> bool:
         return self._awaits_timers
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any
+from typing import Any, override
 
 from corgi.base.ids import NodeId
 from corgi.client.consume.api import ConsumerApi
@@ -48,9 +48,11 @@ class Starved(Scenario):
     paces_s = (3.0, 6.0)
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, groups=3, clock_skew=False)
 
+    @override
     def start(self) -> None:
         longest_s = self.chance.choice((0.09, 0.5, 0.9))
         self._stall_s = {node: longest_s * self.chance.choice((0.3, 1.0, 1.0)) for node in self.cluster.members}
@@ -97,6 +99,7 @@ class Starved(Scenario):
 
         await ConsumerApi(machine.shell).run(handle, TOPIC, group=GROUP, stop=machine.stop)
 
+    @override
     def unfinished(self) -> list[str]:
         if self._publisher.alive or {job for job, _ in self._runs} != set(self._published):
             return ["jobs are waiting"]
@@ -117,6 +120,7 @@ class Starved(Scenario):
         """Return an exemption if a fault other than starvation may explain what happened between two times."""
         return "other fault" if any(first - AFTERMATH_S <= at <= last for at, _ in self.faults.log) else ""
 
+    @override
     def verify(self) -> None:
         for node in self.cluster.members:
             blamed = [(at, text) for at, where, name, text in self._events if (where, name) == (node, "clock-wrong")]

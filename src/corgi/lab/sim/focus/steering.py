@@ -17,7 +17,7 @@ from enum import Enum, auto
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any
+from typing import Any, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.admin.groups import Groups
@@ -108,9 +108,11 @@ class Steering(Scenario):
     checks = ("wait-early", "wait-late", "wait-attempts", "job-cancelled", "dedup-twice", "dedup-receipt")
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, groups=1)
 
+    @override
     def start(self) -> None:
         self._jobs: dict[bytes, Job] = {}
         self._attempts = Attempts()

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import ClassVar
+from typing import ClassVar, override
 
 from corgi.base.batches.objects import FIRST_OWNED_SERIAL, name_of, object_slot, slot_in
 from corgi.base.errors import CorgiError
@@ -59,9 +59,11 @@ class StoreFaults(Objects):
     checks = (*Objects.checks, "object-of-another", "object-hold", "object-called-lost", "object-misread")
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, object_bytes=chance.choice((1_500, 6_000)), object_hold_s=HOLD_S)
 
+    @override
     def start(self) -> None:
         self.cluster.sets_change = True
         self._acknowledged: dict[tuple[str, int], bytes] = {}
@@ -157,6 +159,7 @@ class StoreFaults(Objects):
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
+    @override
     def disturb(self, bucket: Bucket) -> float:
         node = self.chance.choice(self.cluster.members)
         names = list(bucket.numbered().values()) or ["/owner"]
@@ -208,6 +211,7 @@ class StoreFaults(Objects):
             if self.tally.fails("object-hold", is_young and self._uploaders.get(name) is not process):
                 self.context.violate("object-hold", f"a process that has just started deletes {name}")
 
+    @override
     def committed(self, group: GroupId, slots: set[Slot]) -> None:
         for slot in slots:
             is_foreign = group in self._cloned and (group, slot) in self._uploaded_since_clone

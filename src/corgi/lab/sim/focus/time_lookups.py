@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
@@ -33,14 +34,17 @@ class TimeLookups(Compaction):
     checks = ("time-lookup",)
     trim_share = 0.6
 
+    @override
     def start(self) -> None:
         super().start()
         _Asker(self).start()
 
+    @override
     def timestamp(self) -> int:
         error_ms = YEAR_MS if self.chance.random() < 0.03 else self.chance.choice((0, 0, -700, 700))
         return super().timestamp() + error_ms
 
+    @override
     def unfinished(self) -> list[str]:
         """Do not wait for compaction, which has its own focus."""
         return [f"{machine.name} is running" for machine in self.machines if machine.alive]
@@ -53,6 +57,7 @@ class _Asker(Client):
         super().__init__(scenario.context, "time asker")
         self._scenario = scenario
 
+    @override
     def start(self) -> None:
         super().start()
         self._tick()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from random import Random
-from typing import Literal
+from typing import Literal, override
 
 from corgi.base.auth import roles
 from corgi.base.auth.certificate_times import CertificateTimes
@@ -117,15 +117,18 @@ class Users(Scenario):
         self._probed = False
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         """In some seeds, only three of four nodes host the Paxos group of the directory."""
         drawn = replace(drawn, groups=1, clock_skew=False)
         return replace(drawn, nodes=4, founders=3) if chance.random() < 0.4 else drawn
 
+    @override
     def start(self) -> None:
         for administrator in self._administrators:
             administrator.start()
 
+    @override
     def unfinished(self) -> list[str]:
         if busy := [one.describe() for one in self._administrators if not one.idle()]:
             return busy
@@ -225,10 +228,12 @@ class _Administrator(Client):
         self._made = 0
         self._stopped = False
 
+    @override
     def start(self) -> None:
         super().start()
         self._later(self._add)
 
+    @override
     def idle(self) -> bool:
         return self._stopped
 

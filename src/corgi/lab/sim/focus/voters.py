@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
+from typing import override
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.paxos_groups.group import Group
@@ -44,9 +45,11 @@ class Voters(Scenario):
         self.cluster.sets_change = True
 
     @classmethod
+    @override
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         return replace(drawn, nodes=NODES)
 
+    @override
     def start(self) -> None:
         self.spawn("operator", self._operate)
         self._check()
