@@ -35,6 +35,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 # Members without a synchronous form: those for other parts of the SDK, and `run_in`, whose store is asynchronous.
 OMITTED = re.compile(r".*\.(_.*|open_.*|topic_known|next_batch)|Nodes\.join|Timers\.start|Corgi\.run_in")
+ASYNCHRONOUS_DECORATORS = ("override", "write_call")  # they concern only the asynchronous method
 # Items per thread switch, of the iterators that never wait for new messages. The others yield each item at once.
 CHUNK_SIZES = {"replay": 500, "unresolved": 100}
 
@@ -141,19 +142,12 @@ class Forwarders:
         kind = pkgutil.resolve_name(f"corgi.client.{twin.asynchronous}")
         self._import("LoopThread", f"from {BLOCKING}.loop_thread import LoopThread")
         self._import(f"Async{twin.name}", f"from {kind.__module__} import {twin.name} as Async{twin.name}")
-        parameters = ", ".join([variable.__name__ for variable in getattr(kind, "__parameters__", ())])
-        arguments = ""
-        bases = ""
-        if parameters:
-            arguments = f"[{parameters}]"
-            bases = f"(Generic{arguments})"
-            self._import_names(ast.parse(bases), parsed(kind.__module__))
+        arguments = _type_parameters(parsed(kind.__module__).find_class(twin.name))
         if twin.handwritten:
-            head = (
-                f'class {twin.name}Forwarders{bases}:\n    """The generated part of the synchronous `{twin.name}`."""'
-            )
+            name, summary = f"{twin.name}Forwarders", f"The generated part of the synchronous `{twin.name}`."
         else:
-            head = f'class {twin.name}{bases}:\n    """The synchronous form of `{twin.name}`."""'
+            name, summary = twin.name, f"The synchronous form of `{twin.name}`."
+        head = f'class {name}{arguments}:\n    """{summary}"""'
         constructor = (
             f"    def __init__(self, thread: LoopThread, {twin.attribute}: Async{twin.name}{arguments}) -> None:\n"
             f"        self._thread = thread\n"
@@ -162,11 +156,11 @@ class Forwarders:
         methods = [self.forwarder(function, module) for function, module in self._functions(kind)]
         docstring = f'"""Generated from ``{kind.__module__}``. Do not edit; run ``make docs ARGS=--write``."""'
         imports = "\n".join(sorted(self._imports.values()))
-        return "\n\n".join([docstring, "from __future__ import annotations", imports, head, constructor, *methods])
+        return "\n\n".join([docstring, imports, head, constructor, *methods])
 
     def forwarder(self, function: Function, module: Module) -> str:
         """Return the synchronous form of one method. Raises ValueError if it has to be written by hand."""
-        kept = [one for one in function.decorator_list if ast.unparse(one) != "write_call"]  # it runs in the loop
+        kept = [one for one in function.decorator_list if ast.unparse(one) not in ASYNCHRONOUS_DECORATORS]
         decorators = [ast.unparse(decorator) for decorator in kept]
         if function.returns is None or not set(decorators) <= {"property", "overload"}:
             raise self._needs_handwriting(function)
@@ -175,7 +169,7 @@ class Forwarders:
         result_type, expression = self._result(function, function.returns, module)
         parameters = ast.unparse(function.args)
         lines = [f"    @{decorator}" for decorator in decorators]
-        lines.append(f"    def {function.name}({parameters}) -> {result_type}:")
+        lines.append(f"    def {function.name}{_type_parameters(function)}({parameters}) -> {result_type}:")
         if "overload" in decorators:
             return "\n".join(lines) + " ..."
         lines += _docstring_lines(function, module)
@@ -313,6 +307,10 @@ def _meaning(text: str) -> tuple[set[tuple[str | None, str]], list[str]]:
 
 def _methods(kind: ast.ClassDef) -> list[Function]:
     return [node for node in kind.body if isinstance(node, Function)]
+
+
+def _type_parameters(node: ast.ClassDef | Function) -> str:
+    return f"[{', '.join(map(ast.unparse, node.type_params))}]" if node.type_params else ""
 
 
 def _arguments(function: Function) -> list[str]:

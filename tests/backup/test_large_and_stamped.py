@@ -29,7 +29,7 @@ LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 Row = tuple[int, int, int]  # offset, timestamp, and the index of the value
 
 
-def run(cluster: ProcessCluster, work: Callable[[corgi.Corgi], Awaitable[T]]) -> T:
+def run[T](cluster: ProcessCluster, work: Callable[[corgi.Corgi], Awaitable[T]]) -> T:
     async def connected() -> T:
         async with asyncio.timeout(PATIENCE_S), corgi.connect(cluster.native, publish_timeout="60s") as mq:
             return await work(mq)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
-Wake: TypeAlias = Callable[[], object]
+type Wake = Callable[[], object]
 
 NO_WAKE: Wake = tuple  # does nothing, and costs less than a Python function

@@ -7,7 +7,7 @@ import gc
 import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from corgi.client.transport.endpoint import Endpoint
     from corgi.client.transport.profiles import Settings
 
-T = TypeVar("T")
 CONNECT_S = 3.0
 
 ClusterOption = Annotated[
@@ -90,7 +89,7 @@ async def _with_near_name(mq: Corgi, error: CorgiError) -> CorgiError:
     return reworded(error, hint=f"did you mean {near[0]!r}? Or {error.hint}") if near else error
 
 
-def call(cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:
+def call[T](cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:
     """Connect, run ``work`` and return its result."""
 
     async def connect_and_work() -> T:
@@ -100,7 +99,7 @@ def call(cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:
     return run(connect_and_work())
 
 
-def run(work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:
+def run[T](work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:
     """Run a command's coroutine, on uvloop if it is installed.
 
     With ``until_terminated``, SIGTERM cancels the coroutine, and TerminatedError is raised after it has shut down.

@@ -8,7 +8,7 @@ from functools import cache, lru_cache, partial
 from math import isfinite
 from numbers import Integral, Real
 from types import UnionType
-from typing import Annotated, Any, Generic, Literal, TypeVar, cast, get_args, get_origin, override
+from typing import Annotated, Any, Literal, cast, get_args, get_origin, override
 
 import msgspec
 
@@ -20,8 +20,6 @@ from corgi.client.values.exactness import exactness_test
 from corgi.client.values.parts import RefusalError, is_model, is_record, parts_of
 from corgi.client.values.supplements import facts_of, restored, with_facts
 
-V = TypeVar("V")
-T = TypeVar("T")
 Format = Literal["json", "msgpack"]
 Encode = Callable[[Any], bytes]
 _BOTH = (False, True)
@@ -33,7 +31,7 @@ _READ_AS: dict[type, type | UnionType] = {
 }  # fmt: skip
 
 
-class Codec(Generic[V]):
+class Codec[V]:
     """A pair of functions that convert message values to and from bytes.
 
     Args:
@@ -63,12 +61,12 @@ class Codec(Generic[V]):
         except _ERRORS as error:
             raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
 
-    def _encode_items(self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
+    def _encode_items[T](self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
         """Encode the items of ``publish_many``: values, (key, value) pairs or messages."""
         return map(encode_item, items)
 
 
-def codec_for(type_: type[V], format_: Format) -> Codec[V]:
+def codec_for[V](type_: type[V], format_: Format) -> Codec[V]:
     """Return the codec for a type, which refuses a value that would not arrive equal. Raises "codec" for the type.
 
     bytes pass through and str is UTF-8. Other types use msgspec: structs, dataclasses, attrs classes, dicts, lists and
@@ -95,7 +93,7 @@ def encode_undeclared(value: object) -> bytes:
     return value.data if isinstance(value, Encoded) else _undeclared().encode(value)
 
 
-class _TypedCodec(Codec[V]):
+class _TypedCodec[V](Codec[V]):
     """An encoding that it returns or takes may have a supplement."""
 
     __slots__ = ("_encoders", "_is_exact", "_with_offsets")
@@ -137,7 +135,7 @@ class _TypedCodec(Codec[V]):
             raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
 
     @override
-    def _encode_items(self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
+    def _encode_items[T](self, items: Iterable[Any], encode_item: Callable[[Any], T]) -> Iterator[T | bytes]:
         """Encode exact values without further calls, which would cost as much as their encoding."""
         encode, is_exact = self._encode, self._is_exact
         for item in items:

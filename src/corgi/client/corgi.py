@@ -8,7 +8,7 @@ from datetime import datetime
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from corgi.base.cluster.incarnation import same_history
 from corgi.base.errors import CorgiError
@@ -55,7 +55,6 @@ lazy from corgi.client.transport.known_nodes import KnownNodes
 lazy from corgi.client.transport.token_cache import TokenCache
 lazy from corgi.client.typed import Topic
 
-V = TypeVar("V")
 # The attributes that only a connected client has.
 VIEWS = ("topics", "groups", "queues", "jobs", "leases", "timers", "schedules", "users", "tokens", "nodes")
 
@@ -247,10 +246,10 @@ class Corgi(ConsumerApi, TransactionApi):
     @overload
     def topic(self, name: str) -> Topic[bytes]: ...
     @overload
-    def topic(self, name: str, type_: type[V], *, format: Format = "json") -> Topic[V]: ...
+    def topic[V](self, name: str, type_: type[V], *, format: Format = "json") -> Topic[V]: ...
     @overload
-    def topic(self, name: str, *, codec: Codec[V]) -> Topic[V]: ...
-    def topic(
+    def topic[V](self, name: str, *, codec: Codec[V]) -> Topic[V]: ...
+    def topic[V](
         self,
         name: str,
         type_: type[V] | None = None,

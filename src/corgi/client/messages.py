@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -11,10 +10,8 @@ from corgi.base.jobs.job_headers import expiry_of, priority_of
 from corgi.base.records import Header
 from corgi.client.arguments import as_datetime
 
-V = TypeVar("V")
 
-
-class Message(msgspec.Struct, Generic[V], gc=False):
+class Message[V](msgspec.Struct, gc=False):
     """A message.
 
     ``publish_many`` also accepts messages, and uses their key, value, headers, timestamp and partition. It ignores the

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Generic, TypeVar
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 
-T = TypeVar("T")
 PAGE_BYTES = 4 * MIB  # of the messages, results and errors in a page, unless its only item is larger
 _DIGITS_MAX = 18
 
 
-class Page(msgspec.Struct, Generic[T], frozen=True):
+class Page[T](msgspec.Struct, frozen=True):
     """A part of a long result. It has at most about 4 MiB, so it can be shorter than its `limit` although more follows.
 
     Attributes:
@@ -62,7 +60,7 @@ class PageBudget:
         self.is_full = False
         self._used = 0
 
-    async def fit(self, count: int, read: Callable[[int, Load], Awaitable[T]]) -> tuple[int, T]:
+    async def fit[T](self, count: int, read: Callable[[int, Load], Awaitable[T]]) -> tuple[int, T]:
         """Read as many of ``count`` items as fit, and return their number with the result. An empty page takes one."""
         while True:
             must_fit = not count or (count == 1 and not self._used)

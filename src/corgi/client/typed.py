@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterable
-from typing import Any, Generic, TypeVar, Unpack, cast, overload
+from typing import Any, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import (
@@ -43,11 +43,8 @@ from corgi.client.publish.timers import Timer
 from corgi.client.typed_jobs import JobTopic
 from corgi.client.values.supplements import Supplemented, headers_for, message_with, value_of
 
-V = TypeVar("V")
-R = TypeVar("R")
 
-
-class Topic(Generic[V]):
+class Topic[V]:
     """A topic whose values have one type. A value of None is a tombstone, which deletes its key.
 
     The methods take the same arguments as those of `Corgi`, without the topic.
@@ -219,7 +216,7 @@ class Topic(Generic[V]):
             several_per_key=several_per_key, threads=threads, stop=stop, decode=self.decoded, **options,
         )  # fmt: skip
 
-    def returning(self, type_: type[R] | Codec[R], *, format: Format = "json") -> JobTopic[V, R]:
+    def returning[R](self, type_: type[R] | Codec[R], *, format: Format = "json") -> JobTopic[V, R]:
         """Return a view of this topic that submits and runs jobs with typed results.
 
         Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar, Unpack
+from typing import Any, Unpack
 
 from corgi.client.arguments import Duration
 from corgi.client.codecs import Codec
@@ -19,11 +19,8 @@ from corgi.client.results.job import SubmittedJob
 from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.values.supplements import headers_for
 
-V = TypeVar("V")
-R = TypeVar("R")
 
-
-class JobTopic(Generic[V, R]):
+class JobTopic[V, R]:
     """A topic whose jobs have one type, and whose results have another. Get it from `Topic.returning`."""
 
     def __init__(

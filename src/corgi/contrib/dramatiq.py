@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
-from typing import Any, TypeVar, cast, override
+from typing import Any, cast, override
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ActorNotFound, BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
@@ -58,7 +58,6 @@ from corgi.contrib.jobs.workers import (
 from corgi.contrib.private import dramatiq as private
 
 logger = logging.getLogger("corgi.dramatiq")
-T = TypeVar("T")
 JOIN_POLL_S = 0.05
 RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows with longer ones
 
@@ -604,7 +603,7 @@ def _withdrawn(arguments: tuple[object, ...]) -> bool:
     return bool(arguments) and isinstance(arguments[0], _Delivery) and arguments[0].withdrawn
 
 
-def _call(
+def _call[T](
     client: Callable[[], ProcessClient], action: Callable[[Corgi], Awaitable[T]], limit: limits.Limit = limits.REQUESTS
 ) -> T:
     with _translated():

@@ -14,7 +14,7 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from opentelemetry import baggage, context, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
@@ -25,8 +25,6 @@ from corgi import App, Context, Corgi, CorgiError, Message, SubmittedJob
 from corgi._internal import handled_from, wrap_submits
 from corgi.base.jobs.job_results import GROUP_DEFAULT
 from corgi.integration import TraceHeaders, current_trace, follow_trace, trace_of
-
-H = TypeVar("H", bound=Callable[..., Any])
 
 _format = TraceContextTextMapPropagator()
 _baggage = W3CBaggagePropagator()
@@ -94,7 +92,7 @@ def processing(message: Message[Any], *, group: str | None = None) -> Iterator[S
         follow_trace(outer)
 
 
-def traced(handler: H, *, group: str | None = None) -> H:
+def traced[H: Callable[..., Any]](handler: H, *, group: str | None = None) -> H:
     """Wrap a handler so that each attempt runs in a consumer span. That of a batch is linked to each of its messages.
 
     Args:

@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar, override
+from typing import Any, override
 
 from taskiq import (
     AckableMessage,
@@ -50,7 +50,6 @@ from corgi.contrib.jobs.workers import (
 from corgi.contrib.private import taskiq as private
 
 logger = logging.getLogger("corgi.taskiq")
-T = TypeVar("T")
 NOT_RUN = "the worker does not know this task, or cannot parse the message"
 
 _has_run: ContextVar[bool] = ContextVar("corgi_has_run", default=False)  # for the task of this asyncio task
@@ -325,7 +324,7 @@ async def _call_hooks(hooks: Sequence[Callable[..., Any]], *arguments: object) -
             logger.exception("%r has failed for an ended task", hook)
 
 
-class CorgiResultBackend(AsyncResultBackend[T]):
+class CorgiResultBackend[T](AsyncResultBackend[T]):
     """Results and progress in the compacted topic ``PREFIX-results``.
 
     Args:
@@ -450,7 +449,7 @@ def _too_large(result: TaskiqResult[Any], refusal: CorgiError) -> TaskiqResult[A
     return TaskiqResult(is_err=True, return_value=None, execution_time=result.execution_time, error=error)
 
 
-async def _request(connection: Connection, action: Callable[[Corgi], Awaitable[T]], kind: type[FrameworkError]) -> T:
+async def _request[T](connection: Connection, action: Callable[[Corgi], Awaitable[T]], kind: type[FrameworkError]) -> T:
     try:
         return await request(connection, action)
     except CorgiError as error:

@@ -6,7 +6,7 @@ import contextlib
 import zlib
 from array import array
 from itertools import accumulate
-from typing import Any, TypeVar, override
+from typing import Any, override
 from urllib.parse import unquote
 
 import msgspec
@@ -19,7 +19,6 @@ from corgi.base.support.text import marked_encoding
 from corgi.gateway.limits import BODY_BYTES_MAX, GZIP_MEMBERS_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
 
-T = TypeVar("T")
 JSON = "application/json"
 SLASH = "\udc2f"  # stands for %2F during routing; no decoded URL contains a surrogate
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
@@ -132,7 +131,7 @@ def plain_json(body: bytes) -> bytes:
     return body
 
 
-def decode_json(body: bytes, kind: type[T]) -> T:
+def decode_json[T](body: bytes, kind: type[T]) -> T:
     """Decode and validate a JSON document. Raises CorgiError "invalid-argument"."""
     if len(body) > JSON_DEPTH_MAX and json_depth(body) > JSON_DEPTH_MAX:
         raise CorgiError("invalid-argument", f"the JSON is nested deeper than the limit of {JSON_DEPTH_MAX} levels")

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import base64
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from corgi import Message
-
-M = TypeVar("M", bound="StoredMessage")
 
 
 class StoredMessage(msgspec.Struct, omit_defaults=True, kw_only=True, gc=False):
@@ -40,7 +38,7 @@ class StoredMessage(msgspec.Struct, omit_defaults=True, kw_only=True, gc=False):
     headers_base64: dict[str, str] | None = None
 
 
-def to_json(message: Message[bytes], kind: type[M], **more: Any) -> M:
+def to_json[M: StoredMessage](message: Message[bytes], kind: type[M], **more: Any) -> M:
     """Convert a message to ``kind``, whose own fields are given in ``more``."""
     found = kind(
         topic=message.topic, partition=message.partition, offset=message.offset, timestamp=message.timestamp, **more

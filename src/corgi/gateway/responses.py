@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar, override
+from typing import Any, override
 
 import msgspec
 from litestar import Response
@@ -12,7 +12,6 @@ from litestar.types import ASGIApp
 from corgi.gateway.problems import error_of, problem_of
 from corgi.gateway.streams import Stream
 
-T = TypeVar("T")
 KEEP_ALIVE_S = 15.0  # between comments on an idle event stream, so that proxies keep it open
 RECONNECT_MS = 1_000
 BODY = "corgi_response_body"  # the key in scope["state"] of a coroutine function that sends the rest of the response
@@ -24,7 +23,7 @@ _EVENT_HEADERS = (
 )
 
 
-class _Direct(Response[T], Generic[T]):
+class _Direct[T](Response[T]):
     """A response that is its own ASGI application. ``T`` only describes it in the schema."""
 
     @override
@@ -32,7 +31,7 @@ class _Direct(Response[T], Generic[T]):
         return self
 
 
-class Encoded(_Direct[T], Generic[T]):
+class Encoded[T](_Direct[T]):
     """A JSON response for the hot paths."""
 
     def __init__(self, content: object, status: int = 200) -> None:
@@ -43,7 +42,7 @@ class Encoded(_Direct[T], Generic[T]):
         await send_json(send, self._content, self._status)
 
 
-class Handled(_Direct[T], Generic[T]):
+class Handled[T](_Direct[T]):
     """Passes the request to an ASGI function, which saves the framework's injection of arguments."""
 
     def __init__(self, handler: ASGIApp) -> None:
@@ -54,7 +53,7 @@ class Handled(_Direct[T], Generic[T]):
         return self._handler
 
 
-class EventStream(_Direct[T], Generic[T]):
+class EventStream[T](_Direct[T]):
     """Server-sent events. An error ends the stream with a ``problem`` event.
 
     The guard sends the events after the framework has returned, which frees a third of an idle stream's memory.

@@ -7,16 +7,14 @@ denied topics are alone.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.mirror.source import Place, Position
 
-T = TypeVar("T")
 Errors = Sequence[CorgiError | None]
 
 
-async def read_apart_if_denied(
+async def read_apart_if_denied[T](
     positions: Sequence[Position], read: Callable[[Sequence[Position]], Awaitable[Mapping[Place, T]]]
 ) -> tuple[dict[Place, T], dict[Place, str]]:
     """Return what was read, and the error message for each denied partition. Raises any other CorgiError."""
@@ -36,7 +34,7 @@ async def read_apart_if_denied(
     return found, denied
 
 
-async def write_apart_if_denied(
+async def write_apart_if_denied[T](
     entries: Sequence[T], topics: Sequence[int], send: Callable[[Sequence[T]], Awaitable[Errors]]
 ) -> list[CorgiError | None]:
     """Send the entries, and return the error of each. ``topics`` has the topic of each."""

@@ -7,14 +7,13 @@ that has never had job state gets none for any topic, because a promotion would 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from corgi.base.errors import CorgiError
 from corgi.mirror.source import JobSource, SourceTopic
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
 
-Pair: TypeAlias = tuple[SourceTopic, TopicInfo]
+type Pair = tuple[SourceTopic, TopicInfo]
 
 
 async def has_copied_jobs(target: Target, topics: Sequence[Pair]) -> bool:

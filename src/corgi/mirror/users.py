@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from math import inf
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from corgi.base.auth import directory as limits
 from corgi.base.auth.directory import Followed, Origin, Removal, RuleRecord, UserCopy, UserRecord
@@ -25,7 +25,6 @@ from corgi.mirror.target import Target
 from corgi.mirror.user_directory import UserDirectory
 from corgi.wire.user_messages import ReadUsersReply
 
-T = TypeVar("T")
 NAMES_SHOWN = 10
 CHECK_S = 0.2
 
@@ -223,5 +222,5 @@ def _rule_pieces(rules: Iterable[RuleRecord]) -> list[tuple[RuleRecord, ...]]:
     return _pieces(list(rules), limits.COPIED_RULES_MAX)
 
 
-def _pieces(items: Sequence[T], size: int) -> list[tuple[T, ...]]:
+def _pieces[T](items: Sequence[T], size: int) -> list[tuple[T, ...]]:
     return [tuple(items[at : at + size]) for at in range(0, len(items), size)]

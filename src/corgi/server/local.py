@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from corgi.base.cluster.address import Address, is_loopback
 from corgi.base.errors import CorgiError
@@ -49,8 +49,6 @@ MOVES_TIMEOUT_S = 600.0
 POLL_S = 0.02
 MOVES_POLL_S = 0.2
 STOP_TIMEOUT_MS = 500  # per node; when all stop at once, there is no node to hand over to
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +176,7 @@ class LocalCluster:
         """Wait until all replica moves are complete. Raises "timeout", or "invalid-argument" if moves are paused."""
         self._ask(lambda mq: wait_for_moves(mq, timeout_s))
 
-    def _ask(self, call: Callable[[Corgi], Awaitable[T]]) -> T:
+    def _ask[T](self, call: Callable[[Corgi], Awaitable[T]]) -> T:
         async def ask() -> T:
             async with connect(self.native) as mq:
                 return await call(mq)

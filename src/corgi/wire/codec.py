@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.wire.frame import EXTENDED, EXTENDED_BYTES, SHORT_TYPE_MAX, Frame
 
-M = TypeVar("M", bound=msgspec.Struct)
 
-
-class Codec(Generic[M]):
+class Codec[M: msgspec.Struct]:
     """Decodes the headers of the given frame types. msgspec checks counts against the length before allocating.
 
     Attributes:

@@ -11,7 +11,7 @@ from enum import Enum, StrEnum
 from functools import reduce
 from pathlib import Path
 from threading import Lock
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -101,7 +101,7 @@ class Hook(BaseModel):
     body: Json[dict[str, int]]
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     item: T
 
 
@@ -134,7 +134,7 @@ class Cart:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
 
 

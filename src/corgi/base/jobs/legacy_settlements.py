@@ -17,14 +17,12 @@ Invariant: ``by`` and ``why`` of a stored record are in the old form at every le
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from corgi.base.jobs.settlements import BROKER_NAMES, Cause, Mode, Verdict
-
-S = TypeVar("S", bound=Struct)
 
 _ACTIONS: dict[int, str] = {
     Cause.PURGE: "purge",
@@ -42,7 +40,7 @@ _VERDICT_OF_REASON = {reason: verdict for verdict, reason in _REASONS.items()}
 _RESERVED_PREFIXES = (*_CAUSE_OF_ACTION, *_CAUSE_OF_NAME)
 
 
-def decode_request(request: S) -> S:
+def decode_request[S: Struct](request: S) -> S:
     """Return a request that has no ``cause`` in today's form."""
     # Until level 12: the SDK of 0.11.0 sends no cause when it settles the dead letters that it has redriven.
     fields: Any = request
@@ -59,7 +57,7 @@ def decode_request(request: S) -> S:
     return replace(request, cause=Cause.CONSUMER, dead=tuple(dead), tracebacks=tuple(tracebacks), mode=_mode_of(fields))
 
 
-def encode_record(record: S) -> S:
+def encode_record[S: Struct](record: S) -> S:
     """Return a record with ``by`` and ``why`` in the old form. If either differs, ``exact_by`` has the real name."""
     fields: Any = record
     if not (fields.cause or fields.why or fields.verdicts or fields.by.startswith(_RESERVED_PREFIXES)):
@@ -71,7 +69,7 @@ def encode_record(record: S) -> S:
     return replace(record, by=by, why=why, exact_by=fields.by)
 
 
-def decode_record(record: S) -> S:
+def decode_record[S: Struct](record: S) -> S:
     """Return a stored record of any level in today's form."""
     fields: Any = record
     if fields.exact_by is not None:

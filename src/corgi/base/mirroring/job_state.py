@@ -9,7 +9,7 @@ deadlines.
 from __future__ import annotations
 
 from struct import Struct
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -121,8 +121,8 @@ class Reclaimed(_Item, frozen=True, tag=7):
     start: _Offset = 0
 
 
-Item: TypeAlias = Progress | Retries | GroupControls | CopiedTimer | CopiedSchedule | DedupRows | Reclaimed
-Change: TypeAlias = tuple[TopicId, int, Item]  # topic, partition
+type Item = Progress | Retries | GroupControls | CopiedTimer | CopiedSchedule | DedupRows | Reclaimed
+type Change = tuple[TopicId, int, Item]  # topic, partition
 
 
 class JobEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
-D = TypeVar("D")
-T = TypeVar("T")
 
-
-def decode_or_none(decode: Callable[[D], T], data: D) -> T | None:
+def decode_or_none[D, T](decode: Callable[[D], T], data: D) -> T | None:
     """Return what a msgspec decoder makes of the data, or None if that is malformed."""
     try:
         return decode(data)

@@ -11,7 +11,7 @@ import reprlib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,10 +23,10 @@ FILTERS_MAX = 32  # of one topic; a mirror creates a copy with one request, whic
 _PARSED_MAX = 1_024  # cached results
 _EXAMPLE = 'for example {"type": ["order.paid", "refund.*"], "price": [{"exact": "5*"}]}'
 
-FilterValue: TypeAlias = str | Mapping[str, str]
-FilterRules: TypeAlias = Mapping[str, FilterValue | Sequence[FilterValue]]
-StoredRules: TypeAlias = dict[str, list[str | dict[str, str]]]
-Header: TypeAlias = tuple[str, bytes | None]
+type FilterValue = str | Mapping[str, str]
+type FilterRules = Mapping[str, FilterValue | Sequence[FilterValue]]
+type StoredRules = dict[str, list[str | dict[str, str]]]
+type Header = tuple[str, bytes | None]
 
 _decode_rules = msgspec.json.Decoder(StoredRules).decode
 

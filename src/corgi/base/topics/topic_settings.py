@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
-from typing import Any, Literal, NamedTuple, TypeVar, override
+from typing import Any, Literal, NamedTuple, override
 
 from corgi.base import levels
 from corgi.base.batches.batch import HEADER_BYTES
@@ -38,8 +38,6 @@ from corgi.base.topics.setting_values import (
     Values,
     integer,
 )
-
-T = TypeVar("T")
 
 LABEL = "label."  # the prefix of free-form settings, which every release stores and copies
 CREATE_TIME = "CreateTime"
@@ -100,7 +98,7 @@ class Setting(NamedTuple):
         return text if self.default not in (None, ()) and self.values.accepts(text) else ""
 
 
-def _setting(
+def _setting[T](
     default: T,
     values: Values,
     description: str = "",

@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from corgi.base.errors import InvariantError
 from corgi.base.levels import Level
@@ -19,11 +19,8 @@ from corgi.broker.access.entries import Entry, NameOf
 from corgi.wire.catalog import reply_of
 from corgi.wire.messages import WireMessage, WireRequest
 
-M = TypeVar("M", bound=WireRequest)
-Method = TypeVar("Method", bound=Callable[..., Any])
-
-Permission = Callable[[Check, M, memoryview], Narrowed | None]
-AuditRule = Callable[[M, NameOf], Entry | None]
+type Permission[M: WireRequest] = Callable[[Check, M, memoryview], Narrowed | None]
+type AuditRule[M: WireRequest] = Callable[[M, NameOf], Entry | None]
 Filter = Callable[[Check, Any], Any]
 
 
@@ -81,7 +78,7 @@ class Declarations:
                     raise InvariantError(f"the message {kind.__name__} has two different filters")
 
 
-def handles(
+def handles[M: WireRequest, Method: Callable[..., Any]](
     request: type[M],
     *,
     permission: Permission[M] | None = None,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Hashable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from corgi.base.limits import CLIENT_OUTPUT_MAX, MIB
 from corgi.core.state.consumers import consumer_groups
@@ -19,10 +19,8 @@ REFERENCE_BYTES = 8  # of a member's reference to a subscription, and of the sub
 
 assert MEMBERS_BYTES_MAX < CLIENT_OUTPUT_MAX
 
-K = TypeVar("K", bound=Hashable)
 
-
-class MemberSize(NamedTuple, Generic[K]):
+class MemberSize[K: Hashable](NamedTuple):
     """A member's bytes with its subscriptions and with only references to them, and the bytes of each of those."""
 
     full_bytes: int
@@ -30,7 +28,7 @@ class MemberSize(NamedTuple, Generic[K]):
     subscriptions: dict[K, int]
 
 
-class RecordSize(Generic[K]):
+class RecordSize[K: Hashable]:
     """Upper bounds on the bytes of a group's members: ``full_bytes`` without sharing, and ``shared_bytes`` with it."""
 
     __slots__ = ("_first", "_users", "full_bytes", "shared_bytes")

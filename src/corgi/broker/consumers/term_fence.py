@@ -6,7 +6,6 @@ Invariant: a term reads owners only from Paxos groups that refuse the transfers 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import NOT_LEADER
@@ -18,9 +17,6 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.waits import submit
 from corgi.core.state.commands import CoordinatorTerm, encode_coordinator_term
-
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 
 class TermFence:
@@ -39,7 +35,7 @@ class TermFence:
         self.term = term
         self.deposed = False
 
-    async def query(
+    async def query[Q, R](
         self, kind: QueryKind[Q, R], asked: Mapping[GroupId, Q], timeout_s: float, *, topics: bool = False
     ) -> QueryResults[R]:
         """Like ``Queries.query``, after recording the term. A Paxos group that fails to record it is not queried."""

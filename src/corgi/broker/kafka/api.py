@@ -11,7 +11,7 @@ import struct
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from corgi.base.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
 from corgi.base.cluster.command import Buffer
@@ -32,9 +32,6 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.wire.messages import ErrorReply
 
-R = TypeVar("R")
-B = TypeVar("B", bound=Body)
-T = TypeVar("T")
 HEAD = struct.Struct(">ii")  # size, correlation id
 SIZE_BYTES = 4
 NEVER = 1 << 15  # a version that is never reached
@@ -92,7 +89,7 @@ class Session(ClientSession, Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Api(Generic[R]):
+class Api[R]:
     """One row of the API table.
 
     Attributes:
@@ -121,7 +118,7 @@ class Api(Generic[R]):
         return (self.versions[0] if self.floor is None else self.floor), self.versions[1]
 
 
-class Call(Generic[R]):
+class Call[R]:
     """One request. ``version`` is the API version. Once it is ``done``, ``buffers`` holds the response."""
 
     __slots__ = (
@@ -249,7 +246,7 @@ class Call(Generic[R]):
             self.buffers = [head, *buffers]
         self.session.answered(self)
 
-    async def for_each(self, items: Iterable[T], do: Callable[[T], int | None]) -> None:
+    async def for_each[T](self, items: Iterable[T], do: Callable[[T], int | None]) -> None:
         """Call ``do`` for each item, in steps. The coroutine stops if the client disconnects."""
         await waits.for_each(self.context.node, self.session, items, do)
 
@@ -277,7 +274,7 @@ AnyCall = Call[Any]
 AnyApi = Api[Any]
 
 
-def bodies(kind: type[B], flexible: int) -> Callable[[Reader, int], B]:
+def bodies[B: Body](kind: type[B], flexible: int) -> Callable[[Reader, int], B]:
     """Return a reader for requests of this struct."""
 
     def read(reader: Reader, version: int) -> B:

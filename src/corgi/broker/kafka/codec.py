@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from itertools import starmap
 from operator import attrgetter
-from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -89,7 +89,6 @@ Uuid = Annotated[bytes, Fixed(struct.Struct(">16s"))]
 NO_UUID = bytes(16)
 
 _BOOL = struct.Struct(">?")
-B = TypeVar("B", bound=Body)
 
 
 _Read = Callable[[Reader], Any]
@@ -127,7 +126,7 @@ class _Field:
         self.tag = tag
 
 
-def read_body(kind: type[B], version: int, reader: Reader, *, flexible: bool) -> B:
+def read_body[B: Body](kind: type[B], version: int, reader: Reader, *, flexible: bool) -> B:
     """Decode the body at the reader's position. Raises CorgiError "malformed-frame"."""
     body: B = _struct_type(kind, version, flexible).read(reader)
     return body

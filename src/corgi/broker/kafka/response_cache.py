@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 KEPT_BYTES_MAX = 16 * 1024 * 1024
 KEY_BYTES = 100  # the overhead of an entry
 
-K = TypeVar("K")
 
-
-class ResponseCache(Generic[K]):
+class ResponseCache[K]:
     """Encoded bytes by key. The cache is cleared when ``stamp``, a summary of the cluster's state, changes."""
 
     def __init__(self) -> None:

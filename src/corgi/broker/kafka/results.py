@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
@@ -22,11 +22,8 @@ TIMEOUT_MS_MAX = 600_000
 RESOURCES_MAX = 10_000  # resources in one admin request
 RESOURCE_COST = 4  # starting the work for one counts as this many items of a step
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-async def results_of(
+async def results_of[T, R](
     call: AnyCall,
     resources: Iterable[T],
     compute: Callable[[T], Coroutine[Any, None, R]],

@@ -16,7 +16,7 @@ import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from crc32c import crc32c
@@ -28,7 +28,7 @@ from corgi.base.support.lazy_numpy import np
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    Column: TypeAlias = NDArray[np.int64]
+    type Column = NDArray[np.int64]
 
 BLOCK_POSTINGS = 512
 SPAN_MAX = 2**32  # offsets that the postings of one run can span

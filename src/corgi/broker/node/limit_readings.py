@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from corgi.base.auth.directory import TokenRecord
 from corgi.base.ids import FIRST_USER_TOPIC, TopicId
@@ -27,8 +27,6 @@ from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.core.state.queues.unique_names import has_ended
 
 FEW_SETTINGS = 8  # a topic with no more than these is far from its limits on labels
-
-T = TypeVar("T")
 
 
 class Reading(NamedTuple):
@@ -98,7 +96,7 @@ class LedGroup:
         return {name: dict(topic.config) for name, topic in topics.items() if len(topic.config) > FEW_SETTINGS}
 
 
-def _fullest(uses: Iterable[tuple[int, T]], describe: Callable[[T], str]) -> Reading:
+def _fullest[T](uses: Iterable[tuple[int, T]], describe: Callable[[T], str]) -> Reading:
     found = max(uses, key=lambda use: use[0], default=None)
     return UNUSED if found is None else Reading(found[0], describe(found[1]))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi.base.batches.objects import Listed, ObjectStore, Span
 from corgi.base.errors import CorgiError
@@ -12,8 +12,9 @@ from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import end_of_iteration, failure_of
 
-T = TypeVar("T")
-Job = Callable[[], Awaitable[T]]  # called when the job begins, so that a stopped node leaves no coroutine unstarted
+type Job[T] = Callable[
+    [], Awaitable[T]
+]  # called when the job begins, so that a stopped node leaves no coroutine unstarted
 
 
 class Jobs:
@@ -23,7 +24,7 @@ class Jobs:
         self._host = host
         self._is_alive = is_alive
 
-    def start(self, job: Job[T]) -> Future[T]:
+    def start[T](self, job: Job[T]) -> Future[T]:
         """Run a job, from the end of this event loop iteration."""
         return self._host.driver.start(self._while_alive(job))
 
@@ -35,13 +36,13 @@ class Jobs:
         """Continue in the next iteration of the event loop."""
         return end_of_iteration(self._host)
 
-    async def together(self, jobs: Iterable[Job[T]]) -> list[T | CorgiError]:
+    async def together[T](self, jobs: Iterable[Job[T]]) -> list[T | CorgiError]:
         """Run jobs at the same time, and return their results or errors in order."""
         futures = [self.start(job) for job in jobs]
         await failure_of(all_done(futures))
         return [future.error if isinstance(future.error, CorgiError) else future.result() for future in futures]
 
-    async def _while_alive(self, job: Job[T]) -> T:
+    async def _while_alive[T](self, job: Job[T]) -> T:
         with self._host.driver.only_while(self._refusal):
             await self.pause()
             return await job()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 from corgi.base.batches.objects import marker_of
 from corgi.base.errors import OK, CorgiError
@@ -35,8 +34,6 @@ from corgi.wire.store_messages import (
 )
 
 AUDITS_MAX = 4  # of one Paxos group; finished ones make way
-
-T = TypeVar("T")
 
 
 class StoreRequests(Service):
@@ -189,7 +186,7 @@ def _counts(comparison: Comparison) -> ChangeStoreReply:
     return ChangeStoreReply(OK, present=comparison.present, absent=len(comparison.absent))
 
 
-async def _as_job(steward: Steward, request: Job[T]) -> T:
+async def _as_job[T](steward: Steward, request: Job[T]) -> T:
     """Run a request for as long as this node leads the Paxos group."""
     try:
         return await steward.custody.jobs.start(request)

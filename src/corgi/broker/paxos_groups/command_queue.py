@@ -10,11 +10,9 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from typing import Generic, TypeVar
 
 from corgi.base.cluster.command import Buffer, CommandKind, is_atomic, iter_data, peek_command
 
-T = TypeVar("T")
 PartitionKey = tuple[int, int]  # topic and partition
 
 # These change nothing, or only old messages. They are planned while appends continue, so no append depends on them.
@@ -24,7 +22,7 @@ _INDEPENDENT = frozenset({
 })  # fmt: skip
 
 
-class CommandQueue(Generic[T]):
+class CommandQueue[T]:
     """``encoded`` returns the encoded command of an item."""
 
     __slots__ = ("_appends", "_blockers", "_encoded", "_new", "_partitions", "_passed", "waiting")

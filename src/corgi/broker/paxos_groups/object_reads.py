@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from math import exp
 from operator import attrgetter
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from corgi.base.batches.object_blocks import HEAD_BYTES
 from corgi.base.batches.objects import CHUNK_AT, is_object
@@ -27,8 +27,6 @@ AHEAD_FACTOR = 8  # times the bytes that a reader has read in about the last REC
 RECENT_S = 1.0
 ACTIVE_S = 5.0  # how long a partition keeps its share after a read
 VISITS_MAX = 4_096
-
-E = TypeVar("E", bound=BatchEntry)
 
 
 class _Visit(NamedTuple):
@@ -48,7 +46,9 @@ class ObjectReads:
         self._visits: OrderedDict[tuple[TopicId, int, int], _Visit] = OrderedDict()  # by the offset after the part
         self._active: OrderedDict[tuple[TopicId, int], float] = OrderedDict()
 
-    def part_of(self, group: GroupId, log: AppliedLog, entry: E, offset: Offset, time_ms: int | None = None) -> E:
+    def part_of[E: BatchEntry](
+        self, group: GroupId, log: AppliedLog, entry: E, offset: Offset, time_ms: int | None = None
+    ) -> E:
         whole = cast("Entry", entry)
         cache = self._cache
         if whole.at == CHUNK_AT or cache.has(group, whole.slot) or cache.is_declared_lost(group, whole.slot):

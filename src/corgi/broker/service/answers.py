@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -37,14 +37,12 @@ ANSWER_BYTES_MAX = 64 * MIB  # all parts together
 UNSUPPORTED = BY_CODE["unsupported-version"].number
 
 Send = Callable[[NodeId, PeerMessage, Buffer], None]
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 _encode = msgspec.msgpack.Encoder().encode
 _ARRAY = b"\xdd"  # the msgpack marker of an array with a four-byte length
 
 
-class QueryKind(Generic[Q, R]):
+class QueryKind[Q, R]:
     """One kind of query: its ``number`` on the wire, and the types of the query and of a row.
 
     ``rows`` yields the rows, taking a few microseconds for each. Values are applied in between, so it must iterate over
@@ -112,7 +110,7 @@ class Answers:
         self._answering: Counter[NodeId] = Counter()
         self._barriers: dict[GroupId, _Barrier] = {}  # the latest of each group
 
-    def read(
+    def read[Q, R](
         self,
         kind: QueryKind[Q, R],
         group: GroupId,
@@ -148,7 +146,7 @@ class Answers:
             self._host.barrier(group, barrier.passed, timeout_s=timeout_s)
         barrier.wait(self._host.scopes.bind(then))
 
-    def _read(
+    def _read[Q, R](
         self, kind: QueryKind[Q, R], group: GroupId, query: Q, take: Callable[[R], bool], done: Callable[[int], None]
     ) -> Iterator[None]:
         source = self._host.groups[group]

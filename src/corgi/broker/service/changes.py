@@ -11,12 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Generic, TypeVar
 
 from corgi.base.ids import GroupId
 from corgi.core.state.partitions.index import PartitionLog
-
-G_co = TypeVar("G_co", covariant=True)
 
 revision_of: Callable[[PartitionLog], object] = attrgetter(
     "end", "start", "count", "config", "cleaned.commands", "remote_bytes", "mirror"
@@ -24,16 +21,16 @@ revision_of: Callable[[PartitionLog], object] = attrgetter(
 """Return a value that stays equal for as long as a partition keeps its batches and its settings."""
 
 
-class GroupChanges(Generic[G_co]):
+class GroupChanges[G]:
     """The changes of a node's groups. The node adds their numbers to ``recent``, however many watches there are."""
 
-    def __init__(self, groups: Sequence[G_co]) -> None:
+    def __init__(self, groups: Sequence[G]) -> None:
         """``groups`` is the node's own list, by number, which may grow."""
         self.groups = groups
         self.recent: set[int] = set()
         self._unseen: list[set[int]] = []  # by each watch
 
-    def watch(self) -> GroupWatch[G_co]:
+    def watch(self) -> GroupWatch[G]:
         """Return a new watch, for which all groups count as changed."""
         unseen: set[int] = set()
         self._unseen.append(unseen)
@@ -46,23 +43,23 @@ class GroupChanges(Generic[G_co]):
         self.recent.clear()
 
 
-class GroupWatch(Generic[G_co]):
+class GroupWatch[G]:
     """The groups that one scan has to visit. They are returned in the order of their numbers."""
 
-    def __init__(self, changes: GroupChanges[G_co], unseen: set[int]) -> None:
+    def __init__(self, changes: GroupChanges[G], unseen: set[int]) -> None:
         self._changes = changes
         self._unseen = unseen
         self._selected: set[GroupId] = set()  # those that concerned the last ``select``
         self._known = 0  # groups from this number on are new
 
-    def take(self) -> list[G_co]:
+    def take(self) -> list[G]:
         """Return the groups that have changed since the last call."""
         groups = self._collect()
         changed = [groups[number] for number in sorted(self._unseen)]
         self._unseen.clear()
         return changed
 
-    def select(self, concerns: Callable[[G_co], object]) -> list[G_co]:
+    def select(self, concerns: Callable[[G], object]) -> list[G]:
         """Return the groups that concern the scan. One that does not is skipped until it changes."""
         groups = self._collect()
         if not (self._unseen or self._selected):
@@ -77,7 +74,7 @@ class GroupWatch(Generic[G_co]):
         self._known = 0
         self._unseen.clear()
 
-    def _collect(self) -> Sequence[G_co]:
+    def _collect(self) -> Sequence[G]:
         if self._changes.recent:
             self._changes.distribute()
         groups = self._changes.groups

@@ -21,20 +21,18 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ports import ClientSession
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import Scope, Scopes, is_refusal
 
-T = TypeVar("T")
-
 WAITS_PER_ITERATION = 1_000
 WAITS_MAX = 1_000_000
 
 # Returns None while it holds, and then the exception with which its block ends.
-Condition: TypeAlias = Callable[[], BaseException | None]
+type Condition = Callable[[], BaseException | None]
 
 
 class Stopped(BaseException):
@@ -72,7 +70,7 @@ class CoroutineDriver:
         self._connected: dict[ClientSession, dict[Condition, Routine[Any]]] = {}
         scopes.when_failed = self._scope_failed
 
-    def start(self, coroutine: Coroutine[Any, None, T]) -> Future[T]:
+    def start[T](self, coroutine: Coroutine[Any, None, T]) -> Future[T]:
         """Run a coroutine up to its first wait, as the current owner, and return its future.
 
         A CorgiError that it raises is its result, and is dropped if nothing awaits it. Any other exception goes to
@@ -137,7 +135,7 @@ class CoroutineDriver:
             self.later(partial(_stop_orphans, affected))
 
 
-class Routine(Future[T]):
+class Routine[T](Future[T]):
     """A coroutine that has started, and the future of its result."""
 
     __slots__ = ("_awaited", "_coroutine", "_driver", "_empty_waits", "conditions", "has_written", "owner")

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from corgi.base.ports import Clock
 
 ENTRIES_MAX = 10_000
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class ExpiringCache(Generic[K, V]):
+class ExpiringCache[K, V]:
     """Keeps the last ENTRIES_MAX entries, each for ``life_s``."""
 
     __slots__ = ("_clock", "_entries", "_life_s")

@@ -6,14 +6,12 @@ Unlike those of asyncio, its callbacks run at once, so a coroutine continues exa
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from corgi.base.errors import CorgiError, error_from_number
 
-T = TypeVar("T")
 
-
-class Future(Generic[T]):
+class Future[T]:
     """A value or an exception that arrives later. The first one counts, and later ones are ignored."""
 
     __slots__ = ("_callbacks", "_value", "done", "error")

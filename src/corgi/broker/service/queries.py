@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Generic, TypeVar, override
+from typing import Any, override
 
 from corgi.base.errors import (
     NO_QUORUM,
@@ -53,11 +53,8 @@ NOBODY_S = 0.5  # how long a query that need not be current waits for a node to 
 REFUSALS_MAX = 2  # consecutive refusals by non-leaders before the query runs locally
 META = GroupId(0)
 
-Q = TypeVar("Q")
-R = TypeVar("R")
 
-
-class QueryResults(Generic[R]):
+class QueryResults[R]:
     """The rows from each Paxos group that answered, and the error number of each that did not."""
 
     __slots__ = ("errors", "rows")
@@ -186,7 +183,7 @@ class Queries(Service):
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
-    async def query(
+    async def query[Q, R](
         self,
         client: ClientSession | None,
         kind: QueryKind[Q, R],
@@ -202,7 +199,7 @@ class Queries(Service):
             self.ask(client, kind, asked, timeout_s, results.resolve, current=current, topics=topics)
             return await results
 
-    async def query_one(
+    async def query_one[Q, R](
         self, kind: QueryKind[Q, R], group: GroupId, question: Q, timeout_s: float, *, current: bool = True
     ) -> R | None:
         """Query one group, and return its first row, if any. Raises CorgiError if the group fails."""
@@ -210,7 +207,7 @@ class Queries(Service):
         results.check()
         return next(iter(results.all()), None)
 
-    async def query_all(
+    async def query_all[Q, R](
         self, client: ClientSession | None, kind: QueryKind[Q, R], question: Q, timeout_s: float
     ) -> QueryResults[R]:
         """Like ``query`` with ``topics``, for every group that may hold data."""
@@ -224,7 +221,7 @@ class Queries(Service):
             results.errors.update(more.errors)
         return results
 
-    def ask(
+    def ask[Q, R](
         self,
         client: ClientSession | None,
         kind: QueryKind[Q, R],

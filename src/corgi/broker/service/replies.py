@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -11,11 +11,10 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.scopes import is_refusal
 from corgi.wire.messages import ErrorReply
 
-R = TypeVar("R")
 FailureReply = Callable[[int, str], Message]  # makes a reply from an error's number and message
 
 
-class WithPayload(NamedTuple, Generic[R]):
+class WithPayload[R](NamedTuple):
     """The result of a handler whose reply has a payload."""
 
     reply: R

@@ -19,7 +19,7 @@ from enum import StrEnum
 from functools import partial, wraps
 from math import inf
 from types import TracebackType
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Concatenate, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import GroupId
@@ -34,9 +34,6 @@ CONSENSUS = "corgi.core.paxos."
 
 # Work on a queue's derived state, which is rebuilt after a failure.
 _QUEUE_STATE = frozenset({"dispatcher", "key index", "key search", "key lookup", "cleanup pass"})
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Kind(StrEnum):
@@ -87,17 +84,17 @@ class Reporting(Protocol):
     def note(self, name: str, group: GroupId, detail: str = "") -> None: ...
 
 
-Owner: TypeAlias = "tuple[Scope | None, ClientSession | None]"
+type Owner = tuple[Scope | None, ClientSession | None]
 NODE: Owner = (None, None)
 
 
 class Bind(Protocol):
     """The type of ``Scopes.bind``."""
 
-    def __call__(self, call: Callable[P, None]) -> Callable[P, None]: ...
+    def __call__[**P](self, call: Callable[P, None]) -> Callable[P, None]: ...
 
 
-def unbound(call: Callable[P, None]) -> Callable[P, None]:
+def unbound[**P](call: Callable[P, None]) -> Callable[P, None]:
     return call
 
 
@@ -211,7 +208,7 @@ class Scopes:
 
     # -- running -------------------------------------------------------------------------------------------------------
 
-    def bind(self, call: Callable[P, None]) -> Callable[P, None]:
+    def bind[**P](self, call: Callable[P, None]) -> Callable[P, None]:
         """Return a callback that runs as the current owner, whoever calls it."""
         if self.current is NODE:
             return call
@@ -322,10 +319,7 @@ class Scoped(Protocol):
     def scope(self) -> Scope: ...
 
 
-S = TypeVar("S", bound=Scoped)
-
-
-def scoped(
+def scoped[S: Scoped, **P, R](
     fallback: Callable[[], object] = lambda: None,
 ) -> Callable[[Callable[Concatenate[S, P], R]], Callable[Concatenate[S, P], R]]:
     """Decorate a method so that it runs in ``self.scope``, and returns ``fallback()`` after an exception."""

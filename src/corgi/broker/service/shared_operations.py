@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Hashable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.futures import Future
 
-K = TypeVar("K", bound=Hashable)
-T = TypeVar("T")
 
-
-class SharedOperations(Generic[K, T]):
+class SharedOperations[K: Hashable, T]:
     """The running coroutine for each key. It is forgotten before those that wait for it continue."""
 
     __slots__ = ("_driver", "_running")

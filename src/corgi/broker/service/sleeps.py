@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import NamedTuple, TypeVar, override
+from typing import NamedTuple, override
 
 from corgi.base.errors import CorgiError
 from corgi.broker.service.futures import Future
@@ -13,8 +13,6 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline
 
 POLL_S = 0.05
-
-T = TypeVar("T")
 
 
 class _Sleep(NamedTuple):
@@ -43,7 +41,7 @@ class Sleeps(Service):
         event.when_done(lambda _: self.wake())  # the deadline may be obsolete
         return event
 
-    def within(self, operation: Future[T], seconds: float) -> Future[T]:
+    def within[T](self, operation: Future[T], seconds: float) -> Future[T]:
         """Fail ``operation`` with "timeout" unless it is done after this time, and return it."""
         timer = self.sleep(seconds)
         timer.when_done(lambda _: operation.fail(CorgiError("timeout")))

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import Owner, Scopes
@@ -19,7 +18,6 @@ STEPS_PER_TURN = 8
 STEP = 100  # items of up to ten microseconds each per step
 PART = 4 * STEP  # items that are handled together, for example in one command
 
-T = TypeVar("T")
 _END = object()
 
 
@@ -106,7 +104,7 @@ def _granting(turn: Future[None]) -> Iterator[None]:
     yield from ()
 
 
-def in_steps(items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None]:
+def in_steps[T](items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None]:
     """Call ``do`` for each item, STEP items per step. For a costly item, ``do`` returns how many it counts as."""
     done = 0
     for item in items:
@@ -116,7 +114,7 @@ def in_steps(items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None
             yield
 
 
-def in_parts(items: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iterator[None]:
+def in_parts[T](items: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iterator[None]:
     """Call ``do`` with the start index and the items of each slice of PART items; once if there are none."""
     for first in range(0, max(len(items), 1), PART):
         for _ in range(PART // STEP if first else 0):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from typing import TypeAlias, TypeVar
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -11,11 +10,9 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.futures import Future
 from corgi.core.delivery.turns import Job, Turn
 
-T = TypeVar("T")
-
 # A task yields the cost of the step it just took, in bytes of the schedule's budget, or WAIT to sleep until it is
 # woken. It may be woken for any reason, so it checks again what it was waiting for.
-Steps: TypeAlias = Generator[int | None, None, T]
+type Steps[T] = Generator[int | None, None, T]
 WAIT = None
 
 
@@ -94,7 +91,7 @@ class Task:
         return True
 
 
-def run_task(steps: Callable[[Task], Steps[T]], wake: Callable[[Job], None], *, urgent: bool = False) -> Future[T]:
+def run_task[T](steps: Callable[[Task], Steps[T]], wake: Callable[[Job], None], *, urgent: bool = False) -> Future[T]:
     """Start a task for a coroutine. The future has what ``steps`` returns or raises."""
     future: Future[T] = Future()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from functools import partial
 from itertools import takewhile
-from typing import TypeVar, cast
+from typing import cast
 
 from corgi.base.cluster.command import Buffer, CommandKind
 from corgi.base.errors import OK, CorgiError, error_from_number
@@ -17,8 +17,6 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.steps import in_steps
 from corgi.core.state.outcomes import Outcome
-
-T = TypeVar("T")
 
 
 def submit(
@@ -89,7 +87,7 @@ def stepwise(host: ServiceHost, job: Iterator[object], *, in_order_for: object =
     return future
 
 
-async def in_turns(host: ServiceHost, job: Generator[object, None, T]) -> T:
+async def in_turns[T](host: ServiceHost, job: Generator[object, None, T]) -> T:
     """Return the result of a long job. Unlike in ``stepwise``, the conditions are checked before each of its steps."""
     while True:
         await host.steps.next_step()
@@ -99,7 +97,9 @@ async def in_turns(host: ServiceHost, job: Generator[object, None, T]) -> T:
             return cast("T", end.value)
 
 
-async def for_each(host: ServiceHost, client: ClientSession, items: Iterable[T], do: Callable[[T], int | None]) -> None:
+async def for_each[T](
+    host: ServiceHost, client: ClientSession, items: Iterable[T], do: Callable[[T], int | None]
+) -> None:
     """Call ``do`` for each item, in steps (``steps.in_steps``). The coroutine is stopped if the client disconnects."""
     with host.driver.while_connected(client):
         await stepwise(host, takewhile(lambda _: not client.closed, in_steps(items, do)))
@@ -125,7 +125,7 @@ async def failure_of(operation: Awaitable[object]) -> CorgiError | None:
     return None
 
 
-async def result_or(operation: Awaitable[T], failed: Callable[[CorgiError], T]) -> T:
+async def result_or[T](operation: Awaitable[T], failed: Callable[[CorgiError], T]) -> T:
     """Return the result of an operation, or what ``failed`` makes from its error. A bug is still raised."""
     try:
         return await operation

@@ -17,7 +17,6 @@ Invariant: the snapshot is renamed only when a scan from its new first segment f
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
-from typing import TypeAlias
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -35,7 +34,7 @@ BATCH_BYTES = 2 * MIB  # copied in one step
 BATCH_VALUES = 512
 REST_FACTOR = 2  # the log grows by this many times the size of a copy before the next one
 
-Steps: TypeAlias = Generator[None, None, bool]  # returns whether it has succeeded
+type Steps = Generator[None, None, bool]  # returns whether it has succeeded
 
 
 class LogCarrier:

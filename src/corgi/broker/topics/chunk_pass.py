@@ -7,7 +7,7 @@ I/O. It yields None to end a step, or a list of slots, to which it is sent their
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.batches.chunks import ChunkBuilder, Directory, Provenance
@@ -23,8 +23,8 @@ READ_BYTES_MAX = MIB  # of the values that are read together, unless one is larg
 READ_VALUES_MAX = 256
 STEP_BATCHES = 64  # about half a millisecond
 
-Provenances: TypeAlias = Callable[[Slot, Buffer], Callable[[int], Provenance]]
-Steps: TypeAlias = "Generator[list[Slot] | None, Sequence[Buffer | CorgiError]]"
+type Provenances = Callable[[Slot, Buffer], Callable[[int], Provenance]]
+type Steps = Generator[list[Slot] | None, Sequence[Buffer | CorgiError]]
 
 
 class _Piece(NamedTuple):

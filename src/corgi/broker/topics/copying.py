@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeAlias
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -11,8 +10,8 @@ from corgi.base.ids import GroupId, Slot
 from corgi.broker.service.futures import Future
 from corgi.broker.topics.chunk_pass import Steps
 
-Values: TypeAlias = "list[Buffer | CorgiError]"
-ReadMany: TypeAlias = "Callable[[GroupId, Sequence[Slot], Callable[[Values], None]], None]"
+type Values = list[Buffer | CorgiError]
+type ReadMany = Callable[[GroupId, Sequence[Slot], Callable[[Values], None]], None]
 
 
 async def run_copying(

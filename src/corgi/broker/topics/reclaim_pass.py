@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 from corgi.base.batches.chunks import chunk_at
 from corgi.base.cluster.command import DATA_HEADER, Buffer, CommandKind, iter_commands
@@ -40,8 +40,6 @@ WASTE_BYTES_MIN = 4 * KIB  # a move must free at least this much
 CHECKPOINTS_PER_PASS = 4_096  # index entries of `__checkpoints`, so that they do not delay the topics
 _BYTES_PER_WORK = 256  # decoding this much takes about as long as visiting one index entry
 
-T = TypeVar("T")
-
 
 class Read(NamedTuple):
     """Request for a Paxos value. The result is the value, or None if it cannot be read now."""
@@ -57,8 +55,8 @@ class Propose(NamedTuple):
 
 
 # An integer reports work, counted in index entries.
-Request: TypeAlias = Read | Propose | int
-Requests: TypeAlias = "Generator[Request, Buffer | None]"
+type Request = Read | Propose | int
+type Requests = Generator[Request, Buffer | None]
 
 
 class Progress:
@@ -302,7 +300,7 @@ class ReclaimPass:
             self._version += 1
 
 
-def first_cancelled(
+def first_cancelled[T](
     group: PaxosGroup, log: PartitionLog, end: Offset, elapsed_ms: int, pause: T
 ) -> Generator[T, Any, Offset]:
     """Return the first cancelled message that has a timed lease, or ``end``. Yield ``pause`` after each STEP leases.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from corgi.base.batches.chunks import Provenance
 from corgi.base.batches.compiled_codec import DecodedRecord
@@ -27,9 +27,8 @@ READ_BYTES_MAX = MIB  # of the values that one job reads at a time, unless a sin
 READ_BATCHES_MAX = 64
 RECORDS_PER_STEP = 1_000
 
-T = TypeVar("T")
 Values = dict[Slot, Buffer | CorgiError]
-Job = Generator[list[Slot] | Future[Any] | None, Values, T]
+type Job[T] = Generator[list[Slot] | Future[Any] | None, Values, T]
 
 
 class StoredBatch(NamedTuple):
@@ -71,14 +70,14 @@ class StoredBatch(NamedTuple):
             yield record.offset + shift, record
 
 
-def run_job(steps: Steps, read: ReadValue, group: PaxosGroup, job: Job[T], check: Callable[[], None]) -> Future[T]:
+def run_job[T](steps: Steps, read: ReadValue, group: PaxosGroup, job: Job[T], check: Callable[[], None]) -> Future[T]:
     """Run a job for a coroutine. ``check`` is called before each step, and aborts the job by raising."""
     runner = _Runner(steps, read, group, job, check)
     runner.start()
     return runner.result
 
 
-class _Runner(Generic[T]):
+class _Runner[T]:
     def __init__(
         self, steps: Steps, read: ReadValue, group: PaxosGroup, job: Job[T], check: Callable[[], None]
     ) -> None:

@@ -9,7 +9,7 @@ from the log where it is missing.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeVar, override
+from typing import NamedTuple, override
 
 from msgspec.structs import replace
 
@@ -47,7 +47,6 @@ from corgi.wire.trace_bounds import FOUND_MAX
 RUNNING_MAX = 16  # requests that one node works on at a time; each holds a few MiB
 WAITING_MAX = 4_096
 
-T = TypeVar("T")
 # Returns the newest offsets of a key, at most so many, in ascending order.
 SearchKey = Callable[[GroupId, PartitionLog, bytes, int], Awaitable[list[Offset]]]
 
@@ -190,7 +189,7 @@ class Traces(Service):
         await self._barriers.current(target.client, target.group.id, target.deadline.remaining_s)
         check_open(target.log)
 
-    async def _run(self, target: _Target, job: Job[T]) -> T:
+    async def _run[T](self, target: _Target, job: Job[T]) -> T:
         if len(self._running.waiting) >= WAITING_MAX:
             raise CorgiError("overloaded", f"{WAITING_MAX} trace requests are already waiting on this node")
         async with self._running:

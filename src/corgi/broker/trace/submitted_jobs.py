@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
-from typing import TypeVar
 
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.ids import DELAY, Offset
@@ -21,8 +20,6 @@ from corgi.core.state.delays.timers import message_of
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.trace_bounds import TRACED_MAX
 from corgi.wire.trace_messages import EventInfo, FindMessages
-
-T = TypeVar("T")
 
 _STATES: dict[str, State] = {
     "done": "no_result",
@@ -84,7 +81,7 @@ class JobHistory:
         """Return the token of the job in the timer at this offset of `__delay`."""
         return await self._run(group, log, _timer_token(group, offset))
 
-    async def _run(self, group: PaxosGroup, log: PartitionLog, job: Job[T]) -> T:
+    async def _run[T](self, group: PaxosGroup, log: PartitionLog, job: Job[T]) -> T:
         return await run_job(self._host.steps, self._read, group, job, partial(check_open, log))
 
 

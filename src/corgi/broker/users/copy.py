@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -28,8 +27,6 @@ from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.core.paxos.messages import PeerMessage
 from corgi.core.paxos.node_messages import DirectorySync
 
-K = TypeVar("K")
-V = TypeVar("V")
 Send = Callable[[NodeId, PeerMessage, Buffer], None]
 
 
@@ -193,7 +190,7 @@ def updated(before: Directory, update: Update) -> Directory:
     return replace(update.bare, users=users, rules=rules, tokens=tokens, removed=removed)
 
 
-def _changes(before: Mapping[K, V], after: Mapping[K, V]) -> dict[K, V | None]:
+def _changes[K, V](before: Mapping[K, V], after: Mapping[K, V]) -> dict[K, V | None]:
     if after is before:
         return {}
     changes: dict[K, V | None] = {key: one for key, one in after.items() if before.get(key) != one}
@@ -201,7 +198,7 @@ def _changes(before: Mapping[K, V], after: Mapping[K, V]) -> dict[K, V | None]:
     return changes
 
 
-def _applied(before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
+def _applied[K, V](before: dict[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
     if not changes:
         return before
     after = dict(before)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from corgi.wire.store_messages import BadObject
 
 Flag = Annotated[bool, Parameter(negative=())]
-T = TypeVar("T")
 
 MOVE_POLL_S = 0.5
 MOVE_STALL_S = 30.0  # how long a move may fail before the command gives up waiting
@@ -311,7 +310,7 @@ def cancel_move(*, cluster: ClusterOption = None, output: OutputOption = "table"
     return Exit.OK
 
 
-def _ask(cluster: ClusterOption, work: Callable[[Shell], Awaitable[T]]) -> T:
+def _ask[T](cluster: ClusterOption, work: Callable[[Shell], Awaitable[T]]) -> T:
     async def connected_work() -> T:
         async with connected(cluster) as mq:
             return await work(mq._shell)

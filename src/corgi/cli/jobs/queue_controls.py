@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from corgi.client.admin.queue_controls import QueueControls, QueueStats
     from corgi.client.corgi import Corgi
 
-T = TypeVar("T")
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 COUNTS = ("ready", "running", "retrying", "waiting", "delayed", "dead")
 KEY_LIMITS = ("key_concurrency", "key_rate")
@@ -163,7 +162,7 @@ def configure(
     return Exit.OK
 
 
-def call_with_pauses(
+def call_with_pauses[T](
     cluster: str | None, topic: str, group: str, query: Callable[[Corgi], Awaitable[T]]
 ) -> tuple[T, Callable[[bytes | None], bool]]:
     """Return the result of a query, and a test of whether a key is paused."""

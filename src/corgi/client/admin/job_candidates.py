@@ -6,7 +6,6 @@ The timers come first, so that one which fires between two requests is then foun
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
@@ -20,7 +19,6 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.trace_bounds import FOUND_MAX, TRACED_MAX
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply, TraceInfo
 
-T = TypeVar("T")
 Traced = tuple[int, TraceInfo]  # a message's partition and trace
 
 ROUNDS_MAX = 10  # of one page, besides the first request for each partition's timers
@@ -36,7 +34,7 @@ def parse_position(cursor: str) -> list[int]:
     return [phase, *position]
 
 
-class Candidates(Generic[T]):
+class Candidates[T]:
     """One page of a search. ``describe`` turns candidates into its items, and may leave some out.
 
     A cursor among the timers has a partition, the position below which it continues plus 1, and how many of the timers

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import dead_letters
@@ -21,7 +21,6 @@ from corgi.client.trace.finder import Hit
 from corgi.client.trace.model import MessageTrace
 from corgi.client.trace.traces import Traces
 
-T = TypeVar("T")
 By = Literal["key", "task"]
 
 QUEUES_AT_ONCE = 4
@@ -164,7 +163,7 @@ async def _last_trace(traces: Traces, id_: str) -> MessageTrace | None:
     return found[-1] if found else None
 
 
-async def _unless_denied(query: Callable[[], Awaitable[T]]) -> T | None:
+async def _unless_denied[T](query: Callable[[], Awaitable[T]]) -> T | None:
     try:
         return await query()
     except CorgiError as error:

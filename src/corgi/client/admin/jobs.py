@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Literal, TypeVar, cast, get_args
+from typing import Literal, cast, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -51,7 +51,6 @@ lazy from corgi.client.trace.traces import Traces, traced_message
 lazy from corgi.client.transport.fetching import FetchTarget, fetch_each
 lazy from corgi.wire.trace_bounds import TRACED_MAX
 
-T = TypeVar("T")
 JobState = Literal["ready", "running", "retrying", "waiting", "delayed"]
 AnyState = JobState | FinishedState
 WaitingState = Literal["retrying", "waiting", "delayed"]
@@ -509,7 +508,7 @@ class Jobs:
             count += sum(await gather_writes(writes))
         return count
 
-    async def _steer_task(
+    async def _steer_task[T](
         self, topic: str, group: str, task: str, steer: Callable[[str], Awaitable[T]]
     ) -> builtins.list[T]:
         """Steer the jobs of a task. If all have ended meanwhile, search again, because it may have been retried."""
@@ -733,7 +732,7 @@ async def retries_of(jobs: Jobs, topic: str, group: str, task_id: str, since: da
     raise CorgiError("unsettled", f"the task {task_id!r:.100} is retried faster than it can be followed")
 
 
-async def _unless_over(steer: Callable[[], Awaitable[T]]) -> T:
+async def _unless_over[T](steer: Callable[[], Awaitable[T]]) -> T:
     """Steer a job. One that was acknowledged as it started seems over until its worker reports it, so ask twice."""
     try:
         return await steer()

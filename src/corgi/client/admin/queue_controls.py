@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any, TypedDict, TypeVar, cast
+from typing import Any, TypedDict, cast
 
 import msgspec
 
@@ -31,8 +31,6 @@ lazy from corgi.client.transport.requests import ask_for
 lazy from corgi.client.transport.shell import Shell
 lazy from corgi.client.transport.write_calls import gather_writes
 lazy from corgi.wire.group_bounds import NAME_CHARS_MAX
-
-R = TypeVar("R", q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply, q.LimitKeyReply)
 
 
 class QueueStats(msgspec.Struct, frozen=True):
@@ -268,5 +266,7 @@ class GroupQueues:
             return 0
         return sum(end - first for cursors in partitions for first, end in cursors.unresolved)
 
-    async def _ask(self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues | q.LimitKey, kind: type[R]) -> R:
+    async def _ask[R: (q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply, q.LimitKeyReply)](
+        self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues | q.LimitKey, kind: type[R]
+    ) -> R:
         return await ask_for(self._shell, request, kind, group=int(self._route.groups[request.partition]))

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Protocol, TypeVar, Unpack, overload, override
+from typing import Any, Protocol, Unpack, overload, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
@@ -24,7 +24,7 @@ lazy from corgi.base.jobs.declarations import Cron
 lazy from corgi.client.admin.queue_controls import change_of
 lazy from corgi.client.app.context import Context
 lazy from corgi.client.app.declarations import FunctionQueue
-lazy from corgi.client.app.function import A, AsyncFunction, Execution, Function, Observer, PlainFunction, R
+lazy from corgi.client.app.function import AsyncFunction, Execution, Function, Observer, PlainFunction
 lazy from corgi.client.app.link import Link
 lazy from corgi.client.app.outbox import Outbox
 lazy from corgi.client.app.runner import AppHooks, AppRun, Functions
@@ -34,7 +34,6 @@ lazy from corgi.client.consume.run import CONCURRENCY_MAX
 lazy from corgi.client.corgi import Connecting, Corgi
 lazy from corgi.client.flows.replay.step_work import Hooks
 
-H = TypeVar("H", bound=Callable[["Context"], Iterator[None] | AsyncIterator[None]])
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,63}")
 
 
@@ -42,17 +41,17 @@ class Decorator(Protocol):
     """The result of `App.job`. It keeps the types of a function's argument and result."""
 
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[*A, R](  # type: ignore[overload-overlap]
         self, function: Callable[[*A, Context], Coroutine[Any, Any, R]], /
     ) -> AsyncFunction[*A, R]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[*A, R](  # type: ignore[overload-overlap]
         self, function: Callable[[*A], Coroutine[Any, Any, R]], /
     ) -> AsyncFunction[*A, R]: ...
     @overload
-    def __call__(self, function: Callable[[*A, Context], R], /) -> PlainFunction[*A, R]: ...
+    def __call__[*A, R](self, function: Callable[[*A, Context], R], /) -> PlainFunction[*A, R]: ...
     @overload
-    def __call__(self, function: Callable[[*A], R], /) -> PlainFunction[*A, R]: ...
+    def __call__[*A, R](self, function: Callable[[*A], R], /) -> PlainFunction[*A, R]: ...
 
 
 class App:
@@ -154,7 +153,7 @@ class App:
 
         return decorate
 
-    def around(self, hook: H) -> H:
+    def around[H: Callable[[Context], Iterator[None] | AsyncIterator[None]]](self, hook: H) -> H:
         """Register a generator that wraps every job: it receives the `Context`, and the job runs at its `yield`.
 
         A plain generator runs in the same thread as the function. An asynchronous one runs on the event loop, outside
@@ -162,7 +161,7 @@ class App:
         """
         return _register(self._hooks.jobs, hook)
 
-    def around_step(self, hook: H) -> H:
+    def around_step[H: Callable[[Context], Iterator[None] | AsyncIterator[None]]](self, hook: H) -> H:
         """Like `around`, for the work of every step, which is stored after the hook. Use it for transactions."""
         return _register(self._hooks.steps, hook)
 
@@ -269,7 +268,7 @@ def _cron_of(expression: str, zone: str, signature: Signature, topic: str) -> Cr
     return Cron(expression, zone, as_bytes(value, "value"), signature.headers(value))
 
 
-def _register(hooks: Hooks, hook: H) -> H:
+def _register[H: Callable[[Context], Iterator[None] | AsyncIterator[None]]](hooks: Hooks, hook: H) -> H:
     function: Any = hook
     if inspect.isasyncgenfunction(function):
         hooks.on_loop.append(asynccontextmanager(function))

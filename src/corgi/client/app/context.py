@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from functools import partial
-from typing import Annotated, Any, Literal, NoReturn, TypeVar, TypeVarTuple, Unpack, cast, overload
+from typing import Annotated, Any, Literal, NoReturn, Unpack, cast, overload
 from uuid import uuid4
 
 from corgi.base.errors import CorgiError
@@ -32,10 +32,7 @@ lazy from corgi.client.flows.requests import step_name
 lazy from corgi.client.publish.publishing import Key
 lazy from corgi.client.results.job import JobFailed
 
-A = TypeVarTuple("A")
-V = TypeVar("V")
-R = TypeVar("R")
-Items = Iterable[V | tuple["Key", V] | Message[V]]
+type Items[V] = Iterable[V | tuple["Key", V] | Message[V]]
 
 
 class Context:
@@ -111,13 +108,17 @@ class Context:
         return flows.derived_token(flows.token_of_life(token, life), name).decode()
 
     @overload
-    async def step(
+    async def step[*A, R](
         self, name: str, work: Callable[[*A], Awaitable[R]], *arguments: *A, **options: Unpack[StepArguments]
     ) -> R: ...
     @overload
-    async def step(self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]) -> R: ...
+    async def step[*A, R](
+        self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]
+    ) -> R: ...
     @step_call
-    async def step(self, name: str, work: Callable[[*A], Any], *arguments: *A, **options: Unpack[StepArguments]) -> Any:
+    async def step[*A](
+        self, name: str, work: Callable[[*A], Any], *arguments: *A, **options: Unpack[StepArguments]
+    ) -> Any:
         """Call `work(*arguments)` and store its value or its exception, unless one is stored.
 
         An interrupted step runs again. So does one whose exception fails the attempt, unless the function has first
@@ -139,7 +140,7 @@ class Context:
         return await self._operations.step(name, work, arguments, options)
 
     @overload
-    async def transaction(
+    async def transaction[*A, R](
         self,
         name: str,
         database: object,
@@ -148,7 +149,7 @@ class Context:
         **options: Unpack[StepArguments],
     ) -> R: ...
     @overload
-    async def transaction(
+    async def transaction[*A, R](
         self,
         name: str,
         database: object,
@@ -157,7 +158,7 @@ class Context:
         **options: Unpack[StepArguments],
     ) -> R: ...
     @step_call
-    async def transaction(
+    async def transaction[*A](
         self,
         name: str,
         database: object,
@@ -172,7 +173,7 @@ class Context:
         return await self._operations.transaction(name, database, work, arguments, options, self.idempotency_key(name))
 
     @step_call
-    async def call(
+    async def call[*A, R](
         self,
         name: str,
         function: Callee[*A, R],
@@ -192,7 +193,7 @@ class Context:
         return cast("R", result)
 
     @overload
-    async def call_all(
+    async def call_all[V, R](
         self,
         name: str,
         function: Callee[V, R],
@@ -202,11 +203,11 @@ class Context:
         return_failures: Literal[False] = False,
     ) -> list[R]: ...
     @overload
-    async def call_all(
+    async def call_all[V, R](
         self, name: str, function: Callee[V, R], items: Items[V], *, priority: int | None = None, return_failures: bool
     ) -> list[R | JobFailed]: ...
     @step_call
-    async def call_all(
+    async def call_all[V, R](
         self,
         name: str,
         function: Callee[V, R],
@@ -230,7 +231,7 @@ class Context:
         return await self._operations.call(name, function, call, raises=not return_failures)
 
     @step_call
-    async def race(self, name: str, /, **branches: Awaitable[R]) -> tuple[str, R]:
+    async def race[R](self, name: str, /, **branches: Awaitable[R]) -> tuple[str, R]:
         """Run branches until one ends, cancel the others, and return the winner's keyword and value.
 
         Args:
@@ -258,7 +259,7 @@ class Context:
             await waits.sleep(flow, name, partial(left_ms, flow, time, "the end of a sleep"))
 
     @step_call
-    async def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
+    async def wait_for[R](self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
         """Return the first value that `SubmittedJob.send` has sent under this name, before or during the wait.
 
         Args:
@@ -275,7 +276,7 @@ class Context:
         declared = value_type(Annotated[type_, "JSON"])
         return cast("R", await waits.wait_for(flow, name, declared, partial(timeout_ms, timeout)))
 
-    def receive(
+    def receive[R](
         self, name: str, type_: type[R], *, until: Time | None = None, timeout: Duration | None = None
     ) -> AsyncIterator[R]:
         """Iterate over the values that are sent under this name, in order. A later call continues with the next one.
@@ -345,7 +346,7 @@ class BlockingContext:
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    def step(self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]) -> R:
+    def step[*A, R](self, name: str, work: Callable[[*A], R], *arguments: *A, **options: Unpack[StepArguments]) -> R:
         """Like `Context.step`, for a plain function, which runs in the caller's thread unless it has a `timeout`."""
         if (attempt := self._context._attempt) is None:
             return work(*arguments)
@@ -353,7 +354,7 @@ class BlockingContext:
         in_thread = caller.run if options.get("timeout") is None else attempt.run_in_thread
         return cast("R", self._run(self._context._operations.step(name, work, arguments, options, in_thread), caller))
 
-    def transaction(
+    def transaction[*A, R](
         self,
         name: str,
         database: object,
@@ -368,14 +369,14 @@ class BlockingContext:
         operation = self._context._operations.transaction(name, database, work, arguments, options, key, caller.run)
         return cast("R", attempt.perform(operation, caller))
 
-    def gather(self, *branches: Callable[[], R]) -> list[R]:
+    def gather[R](self, *branches: Callable[[], R]) -> list[R]:
         """Call each function in its own thread. Return their values, or raise the first one's error."""
         if (attempt := self._context._attempt) is not None:
             return self._run(attempt.threads.gather(branches))
         with concurrent.futures.ThreadPoolExecutor(max(len(branches), 1)) as pool:
             return list(pool.map(lambda branch: branch(), branches))
 
-    def call(
+    def call[*A, R](
         self,
         name: str,
         function: Callee[*A, R],
@@ -388,7 +389,7 @@ class BlockingContext:
         return self._run(self._context.call(name, function, *argument, key=key, headers=headers, priority=priority))
 
     @overload
-    def call_all(
+    def call_all[V, R](
         self,
         name: str,
         function: Callee[V, R],
@@ -398,10 +399,10 @@ class BlockingContext:
         return_failures: Literal[False] = False,
     ) -> list[R]: ...
     @overload
-    def call_all(
+    def call_all[V, R](
         self, name: str, function: Callee[V, R], items: Items[V], *, priority: int | None = None, return_failures: bool
     ) -> list[R | JobFailed]: ...
-    def call_all(
+    def call_all[V, R](
         self,
         name: str,
         function: Callee[V, R],
@@ -422,11 +423,11 @@ class BlockingContext:
         """Like `Context.sleep_until`."""
         self._run(self._context.sleep_until(name, time))
 
-    def wait_for(self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
+    def wait_for[R](self, name: str, type_: type[R], *, timeout: Duration | None) -> R:
         """Like `Context.wait_for`."""
         return self._run(self._context.wait_for(name, type_, timeout=timeout))
 
-    def receive(
+    def receive[R](
         self, name: str, type_: type[R], *, until: Time | None = None, timeout: Duration | None = None
     ) -> Iterator[R]:
         """Like `Context.receive`."""
@@ -450,13 +451,13 @@ class BlockingContext:
         """Like `Context.add_name`."""
         self._run(self._context.add_name(name))
 
-    def _run(self, operation: Coroutine[Any, Any, R], caller: Caller | None = None) -> R:
+    def _run[R](self, operation: Coroutine[Any, Any, R], caller: Caller | None = None) -> R:
         if self._context._attempt is None:
             with concurrent.futures.ThreadPoolExecutor(1) as pool:  # the caller's thread may have an event loop
                 return pool.submit(asyncio.run, operation).result()
         return self._context._attempt.perform(operation, caller or Caller())
 
 
-def _list_of(function: Callee[V, R], items: Items[V], priority: int | None) -> Call:
+def _list_of[V, R](function: Callee[V, R], items: Items[V], priority: int | None) -> Call:
     with as_final:
         return function._calls_of(items, priority)._replace(is_list=True)

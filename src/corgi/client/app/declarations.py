@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import sha256
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import msgspec
 
@@ -29,7 +29,6 @@ lazy from corgi.wire.declaration_messages import Declare, DeclareReply
 lazy from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
 logger = logging.getLogger("corgi.client")
-T = TypeVar("T")
 GROUP = GROUP_DEFAULT
 REQUESTS_AT_ONCE = 16
 _NO_CONTROLS = QueueControls(False, (), 1, None, None, None)
@@ -268,7 +267,7 @@ async def _used_topics(mq: Corgi) -> set[int]:
     return {one.topic for one in reply.settled}
 
 
-async def _each(function: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> list[T]:
+async def _each[T](function: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> list[T]:
     """Call a function for each item, a few at a time. Raise the first error once no call is running."""
     slots = asyncio.Semaphore(REQUESTS_AT_ONCE)
     errors: list[CorgiError] = []

@@ -7,7 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, update_wrapper
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast, override
+from typing import Any, NamedTuple, Protocol, Unpack, cast, override
 
 from msgspec.structs import replace
 
@@ -38,10 +38,6 @@ lazy from corgi.client.results.batches import BatchOptions, JobBatch
 lazy from corgi.client.results.ids import JobAddress, named, parse_id
 lazy from corgi.client.results.outbox_jobs import OutboxValue
 
-A = TypeVarTuple("A")  # the type of the argument, if there is one
-V = TypeVar("V")
-R = TypeVar("R")
-T = TypeVar("T")
 LEFT_S_MIN = 0.001  # of a timeout that connecting has used up
 # Makes a submit's call with the client and the timeout, and may note both ends in a span.
 type Observer = Callable[[Callable[[Corgi, Duration | None], Awaitable[Any]], Corgi, Duration | None], Awaitable[Any]]
@@ -69,7 +65,7 @@ class Execution(NamedTuple):
     continues: bool = False
 
 
-class Function(Callee[*A, R]):
+class Function[*A, R](Callee[*A, R]):
     """A function that runs as a job. `App.job` returns one, whose type is `Function[Argument, Result]`.
 
     Its first submit connects, and creates its topic if that is missing.
@@ -146,7 +142,7 @@ class Function(Callee[*A, R]):
         return result
 
     @submit_call
-    async def submit_batch(
+    async def submit_batch[V](
         self: Function[V, R],
         items: Iterable[V | tuple[Key, V] | Message[V]],
         *,
@@ -250,7 +246,7 @@ class Function(Callee[*A, R]):
         result: R = await (asyncio.to_thread(call, *arguments) if self._execution.in_thread else call(*arguments))
         return result
 
-    async def _send(
+    async def _send[T](
         self,
         send: Callable[[Corgi, Duration | None], Awaitable[T]],
         timeout: Duration | None,
@@ -278,7 +274,7 @@ class Function(Callee[*A, R]):
                 return await send(mq, deadline.left())
 
 
-class AsyncFunction(Function[*A, R]):
+class AsyncFunction[*A, R](Function[*A, R]):
     """A coroutine function that runs as a job. Calling it runs it here, without the cluster, hooks or retries."""
 
     def __call__(self, *argument: *A, **keywords: Any) -> Coroutine[Any, Any, R]:
@@ -286,7 +282,7 @@ class AsyncFunction(Function[*A, R]):
         return coroutine
 
 
-class PlainFunction(Function[*A, R]):
+class PlainFunction[*A, R](Function[*A, R]):
     """A plain function that runs as a job, in a thread. Calling it runs it here."""
 
     def __call__(self, *argument: *A, **keywords: Any) -> R:
@@ -294,7 +290,7 @@ class PlainFunction(Function[*A, R]):
         return result
 
 
-class BlockingFunction(Generic[*A, R]):
+class BlockingFunction[*A, R]:
     """The calls of a `Function` for blocking code, as `function.sync`. Any thread may use them, also after a fork."""
 
     def __init__(self, function: Function[*A, R]) -> None:
@@ -318,7 +314,7 @@ class BlockingFunction(Generic[*A, R]):
         thread, limit = self._function._app._link().thread(), limits.whole_call(timeout)
         return thread.call(lambda: self._function.request(*argument, timeout=timeout, **options), limit)
 
-    def submit_batch(
+    def submit_batch[V](
         self: BlockingFunction[V, R],
         items: Iterable[V | tuple[Key, V] | Message[V]],
         *,
@@ -368,7 +364,7 @@ class _Deadline:
     def left(self) -> float | None:
         return None if self._at is None else max(self._at - asyncio.get_running_loop().time(), LEFT_S_MIN)
 
-    async def before(self, preparation: Awaitable[T]) -> T:
+    async def before[T](self, preparation: Awaitable[T]) -> T:
         """Wait for something that precedes the call, and stores no job."""
         try:
             if self._at is None:
@@ -382,7 +378,7 @@ class _Deadline:
             raise CorgiError(error.code, error.message, hint=error.hint, in_doubt=False) from error.__cause__
 
 
-class FunctionJob(SubmittedJob[R]):
+class FunctionJob[R](SubmittedJob[R]):
     """A `SubmittedJob` from `Function.job` or `Function.named`. It connects when it is used."""
 
     def __init__(self, app: Owner, address: JobAddress, decode: Callable[[bytes], R]) -> None:
@@ -424,7 +420,7 @@ class FunctionJob(SubmittedJob[R]):
         return SubmittedJob(mq._submitter.watch, self._address, self._decode)
 
 
-class BlockingFunctionJob(BlockingJob[R]):
+class BlockingFunctionJob[R](BlockingJob[R]):
     """A `FunctionJob` for blocking code."""
 
     def __init__(self, job: FunctionJob[R]) -> None:

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypedDict, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple, TypedDict
 
 from corgi.client.arguments import Duration, Headers
 from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
@@ -26,8 +26,6 @@ lazy from corgi.client.flows.replay.tries import NO_OPTIONS, Errors, StepOptions
 lazy from corgi.client.publish.publishing import Key
 lazy from corgi.client.value_types import ValueType
 
-A = TypeVarTuple("A")
-R = TypeVar("R")
 _NO_HOOKS = Hooks()
 
 
@@ -42,7 +40,7 @@ class StepArguments(TypedDict, total=False):
     final: Errors
 
 
-class Callee(ABC, Generic[*A, R]):
+class Callee[*A, R](ABC):
     """A `Function`, as a step calls it."""
 
     @abstractmethod

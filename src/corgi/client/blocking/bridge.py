@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi.client.blocking.generated.corgi import CorgiForwarders
 from corgi.client.blocking.limits import REQUESTS, Limit
 from corgi.client.corgi import Corgi
 
-T = TypeVar("T")
 
-
-def call_asynchronous(
+def call_asynchronous[T](
     mq: CorgiForwarders, function: Callable[[Corgi], Coroutine[Any, Any, T]], limit: Limit = REQUESTS
 ) -> T:
     """Run a coroutine function in the thread of a synchronous client, and wait for its result."""

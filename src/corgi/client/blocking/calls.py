@@ -19,7 +19,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from corgi.base.errors import Code, CorgiError, write_error
 lazy from corgi.client.blocking.limits import Limit, limit_s
@@ -28,7 +28,6 @@ lazy from corgi.client.core.options import ClientOptions
 lazy from corgi.client.transport.shell import inherited_error
 lazy from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 
-T = TypeVar("T")
 CHECK_S = 0.2  # between a waiting caller's checks for progress
 GRACE_S = 0.6  # the shortest stall that ends a call; with CHECK_S, it must stay below a second
 _SLEEP_S_MAX = 86_400.0  # locks refuse very long timeouts
@@ -67,7 +66,7 @@ class ThreadWaiter:
         """Do nothing: a lock needs no cleanup."""
 
 
-class Call(Generic[T]):
+class Call[T]:
     """One call, and its outcome on the way from the loop's thread to the caller."""
 
     __slots__ = ("_error", "_result", "done", "is_abandoned", "task", "waiter")
@@ -168,7 +167,7 @@ class Calls:
             hint = "call it from another thread; put a log handler behind a logging.handlers.QueueHandler"
             raise CorgiError(self._own_thread_code, text, hint=hint)
 
-    def run(self, function: Callable[[], Awaitable[T]], limit: Limit) -> T:
+    def run[T](self, function: Callable[[], Awaitable[T]], limit: Limit) -> T:
         """Run a coroutine function on the loop, and wait for its result. An interrupt cancels it.
 
         Raises:
@@ -280,14 +279,14 @@ class Calls:
         for call in self._pending.copy():
             call.finish(None, _closed_during_call())
 
-    def _start(self, call: Call[T], function: Callable[[], Awaitable[T]]) -> None:
+    def _start[T](self, call: Call[T], function: Callable[[], Awaitable[T]]) -> None:
         if self.is_refusing:
             call.finish(None, _closed_during_call())
         else:
             call.task = self._loop.create_task(self._serve(call, function))
             self._tasks.add(call.task)
 
-    async def _serve(self, call: Call[T], function: Callable[[], Awaitable[T]]) -> None:
+    async def _serve[T](self, call: Call[T], function: Callable[[], Awaitable[T]]) -> None:
         try:
             if not call.is_abandoned:
                 call.finish(await function(), None)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from corgi.client.blocking import limits
 from corgi.client.blocking.generated.group_subscription import GroupSubscriptionForwarders
@@ -20,8 +20,6 @@ from corgi.client.consume.group_subscription import GroupSubscription as AsyncGr
 from corgi.client.consume.subscription import Subscription as AsyncSubscription
 from corgi.client.consume.subscription import take_batch
 from corgi.client.messages import Message
-
-V = TypeVar("V")
 
 
 class _ClosingIterator:
@@ -39,7 +37,7 @@ class _ClosingIterator:
         self.close()
 
 
-class Subscription(SubscriptionForwarders[V], _ClosingIterator):
+class Subscription[V](SubscriptionForwarders[V], _ClosingIterator):
     """The synchronous form of `corgi.Subscription`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncSubscription[V]) -> None:
@@ -67,7 +65,7 @@ class Subscription(SubscriptionForwarders[V], _ClosingIterator):
                 yield batch
 
 
-class QueueReader(QueueReaderForwarders[V], _ClosingIterator):
+class QueueReader[V](QueueReaderForwarders[V], _ClosingIterator):
     """The synchronous form of `corgi.QueueReader`. Use it with `with`, or call `close()`."""
 
     def __next__(self) -> BlockingDelivered[V]:
@@ -77,7 +75,7 @@ class QueueReader(QueueReaderForwarders[V], _ClosingIterator):
             raise StopIteration from None
 
 
-class Batch(list[BlockingDelivered[V]], Generic[V]):
+class Batch[V](list[BlockingDelivered[V]]):
     """Messages of one partition, in order. `ack()` or `with batch:` settles all of them."""
 
     def __init__(self, thread: LoopThread, batch: AsyncBatch[V]) -> None:
@@ -98,7 +96,7 @@ class Batch(list[BlockingDelivered[V]], Generic[V]):
         return bool(self._thread.call(lambda: self._batch.__aexit__(kind, error, trace)))
 
 
-class GroupSubscription(GroupSubscriptionForwarders[V], _ClosingIterator):
+class GroupSubscription[V](GroupSubscriptionForwarders[V], _ClosingIterator):
     """The synchronous form of `corgi.GroupSubscription`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncGroupSubscription[V]) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from os import PathLike
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack, overload
+from typing import Any, Self, Unpack, overload
 
 from corgi.base.errors import CorgiError
 from corgi.client import corgi as asynchronous
@@ -72,11 +72,10 @@ __all__ = [
     "Subscription", "Timer", "Timers", "Tokens", "Topic", "Topics", "Users", "connect",
 ]  # fmt: skip
 
-V = TypeVar("V")
 Delivered = BlockingDelivered  # the type of the messages that handlers receive
 
 
-class Topic(TopicForwarders[V]):
+class Topic[V](TopicForwarders[V]):
     """The synchronous form of `corgi.Topic`."""
 
     def __init__(self, thread: LoopThread, topic: AsyncTopic[V]) -> None:
@@ -304,7 +303,9 @@ class Corgi(CorgiForwarders):
         finally:
             self._thread.call(lambda: answering.__aexit__(None, None, None), limits.CLOSING)
 
-    def topic(self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None) -> Topic[V]:
+    def topic[V](
+        self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None
+    ) -> Topic[V]:
         """Like `corgi.Corgi.topic`, but `type_` is required."""
         if codec is not None:
             return Topic(self._thread, self._mq.topic(name, codec=codec))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi.client.arguments import seconds
 from corgi.client.blocking import limits
@@ -16,7 +16,6 @@ from corgi.client.publish.publishing import Value, direct_publisher_of
 from corgi.client.publish.timers import Timer
 from corgi.client.results.job import SubmittedJob
 
-T = TypeVar("T")
 _DIRECT_OPTIONS = {"key", "headers", "priority", "timeout"}
 
 
@@ -49,7 +48,7 @@ class DirectCalls:
         key, headers, priority = options.get("key"), options.get("headers"), options.get("priority")
         return self._publisher.publish(topic, value, key, headers, priority, _timeout_s(options))
 
-    def _continue(
+    def _continue[T](
         self,
         sent: Handover | None,
         stored: Callable[[Receipt], T],

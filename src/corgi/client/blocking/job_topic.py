@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from corgi.client.blocking import limits
 from corgi.client.blocking.generated.job_topic import JobTopicForwarders
@@ -11,11 +11,8 @@ from corgi.client.blocking.run import run_in_threads
 from corgi.client.consume.handlers.runner import BlockingHandler, RunStatistics
 from corgi.client.consume.options import HandlerOptions
 
-V = TypeVar("V")
-R = TypeVar("R")
 
-
-class JobTopic(JobTopicForwarders[V, R]):
+class JobTopic[V, R](JobTopicForwarders[V, R]):
     """The synchronous form of `corgi.JobTopic`."""
 
     def run(

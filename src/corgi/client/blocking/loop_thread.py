@@ -8,13 +8,10 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 from corgi.client.blocking.limits import CLOSING, REQUESTS, Limit
 lazy from corgi.client.blocking.calls import Calls, ThreadWaiter
 lazy from corgi.client.transport.shell import FINISH_TIMEOUT_S
-
-T = TypeVar("T")
 
 
 class LoopThread:
@@ -30,15 +27,15 @@ class LoopThread:
         self._thread.start()
         _running.add(self)
 
-    def call(self, make: Callable[[], Awaitable[T]], limit: Limit = REQUESTS) -> T:
+    def call[T](self, make: Callable[[], Awaitable[T]], limit: Limit = REQUESTS) -> T:
         """Run a coroutine on the loop and wait for it, as ``Calls.run`` does."""
         return self.calls.run(make, limit)
 
-    def call_sync(self, function: Callable[[], T], limit: Limit = REQUESTS) -> T:
+    def call_sync[T](self, function: Callable[[], T], limit: Limit = REQUESTS) -> T:
         """Call a plain function in the loop's thread and return its result."""
         return self.calls.run(lambda: _called(function), limit)
 
-    def iterate(self, items: AsyncIterator[T], chunk_size: int, limit: Limit = REQUESTS) -> Iterator[T]:
+    def iterate[T](self, items: AsyncIterator[T], chunk_size: int, limit: Limit = REQUESTS) -> Iterator[T]:
         """Iterate with one thread switch per chunk. An error is raised after the items before it."""
 
         async def next_chunk() -> tuple[list[T], Exception | None]:
@@ -96,7 +93,7 @@ class LoopThread:
             self.calls.end()
 
 
-async def _called(function: Callable[[], T]) -> T:
+async def _called[T](function: Callable[[], T]) -> T:
     return function()
 
 

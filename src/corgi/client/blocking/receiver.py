@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration
@@ -17,10 +17,8 @@ from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import Receiver as AsyncReceiver
 from corgi.client.consume.receiver import receive_timeout
 
-V = TypeVar("V")
 
-
-class Receiver(ReceiverForwarders[V]):
+class Receiver[V](ReceiverForwarders[V]):
     """The synchronous form of `corgi.Receiver`. Any thread may call it. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, receiver: AsyncReceiver[V]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from typing import Any, Literal, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
 from corgi.client.admin.topics import Topics
@@ -51,8 +51,6 @@ lazy from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, repla
 lazy from corgi.client.consume.run import batch_limits, run_handler, run_in_store
 lazy from corgi.client.consume.store import LocalStatistics, Store
 lazy from corgi.client.consume.subscription import Subscription
-
-V = TypeVar("V")
 
 
 class ConsumerApi(SubmitApi):
@@ -291,7 +289,7 @@ class ConsumerApi(SubmitApi):
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics: ...
     @overload
-    async def run(
+    async def run[V](
         self,
         handler: Handler[V],
         topic: str | Sequence[str],
@@ -317,7 +315,7 @@ class ConsumerApi(SubmitApi):
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics: ...
     @overload
-    async def run(
+    async def run[V](
         self,
         handler: Handler[V] | BlockingHandler[V],
         topic: str | Sequence[str],
@@ -493,7 +491,7 @@ class ConsumerApi(SubmitApi):
         **options: Unpack[BatchOptions],
     ) -> RunStatistics: ...
     @overload
-    async def run_batches(
+    async def run_batches[V](
         self,
         handler: BatchHandler[V] | BlockingBatchHandler[V],
         topic: str | Sequence[str],
@@ -599,7 +597,7 @@ class ConsumerApi(SubmitApi):
             handler_timeout=handler_timeout, stop=stop,
         )  # fmt: skip
 
-    def open_queue(
+    def open_queue[V](
         self,
         topic: str,
         key: Key,
@@ -610,7 +608,7 @@ class ConsumerApi(SubmitApi):
         """Implement `queue` with an optional decoder. Internal, for typed topics."""
         return read_queue(self._shell, topic, key, group, decode, **options)
 
-    def open_receiver(
+    def open_receiver[V](
         self,
         topics: str | Iterable[str],
         group: str,
@@ -620,7 +618,7 @@ class ConsumerApi(SubmitApi):
         """Implement `receiver` with an optional decoder. Internal, for typed topics."""
         return Receiver(start_pump(self._shell, topics, group, decode, **options))
 
-    def open_subscription(
+    def open_subscription[V](
         self,
         topic: str,
         start: Start | dict[int, Start],
@@ -638,7 +636,7 @@ class ConsumerApi(SubmitApi):
             self._shell, topic, start, numbers, check_prefetch_bytes(prefetch_bytes), decode, committed=only_committed
         )
 
-    def open_group_subscription(
+    def open_group_subscription[V](
         self,
         topic: str | Sequence[str],
         group: str,

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar, override
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -28,13 +28,12 @@ if TYPE_CHECKING:
     from corgi.client.publish.transactions import Part
     from corgi.wire.group_messages import Assigned, CommitEntry, CursorInfo, Unit
 
-V = TypeVar("V")
 logger = logging.getLogger("corgi.client")
 ABANDONED: Final = "abandoned"  # the verdict of a handler's copy whose outcome the worker ignores
 Checkpoint = tuple[int, tuple[Range, ...]]
 
 
-class Delivered(Message[V], Generic[V], gc=False):
+class Delivered[V](Message[V], gc=False):
     """A message delivered to a member of a consumer group.
 
     `async with message:` acknowledges the message when the block ends. If the block raises an exception, the exception
@@ -153,7 +152,7 @@ class Delivered(Message[V], Generic[V], gc=False):
         return settle_block(self, error)
 
 
-class BlockingDelivered(Message[V], Generic[V]):
+class BlockingDelivered[V](Message[V]):
     """A `Delivered` message for synchronous code. It has the same methods, and is used with `with message:`."""
 
     attempt: int = 1
@@ -213,7 +212,7 @@ class BlockingDelivered(Message[V], Generic[V]):
         return bool(self.call(lambda: settle_block(self.inner, error)))
 
 
-def blocking_copy(
+def blocking_copy[V](
     message: Delivered[V], call: Callable[[Callable[[], Any]], Any] = lambda function: function()
 ) -> BlockingDelivered[V]:
     """Wrap a message for use in another thread. The default ``call`` suits a settler that is thread-safe."""
@@ -235,7 +234,7 @@ def settle_block(message: Delivered[Any], error: BaseException | None) -> bool:
     return False
 
 
-def message_fields(message: Message[V]) -> tuple[str, int, int, int, bytes | None, V | None, Any]:
+def message_fields[V](message: Message[V]) -> tuple[str, int, int, int, bytes | None, V | None, Any]:
     """Return the arguments of ``Message``."""
     return (
         message.topic, message.partition, message.offset, message.timestamp, message.key, message.value, message.headers

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from types import TracebackType
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from corgi.base.errors import CorgiError
 from corgi.client.admin.topics import Topics
@@ -21,7 +21,6 @@ from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
-V = TypeVar("V")
 POLL_S = 0.02
 
 
@@ -37,7 +36,7 @@ class GroupStatistics(NamedTuple):
     dead: int
 
 
-class Batch(list[Delivered[V]], Generic[V]):
+class Batch[V](list[Delivered[V]]):
     """Messages of one partition, in order. `ack()` or `async with batch:` settles all that are not settled yet."""
 
     def ack(self) -> None:
@@ -81,7 +80,7 @@ class Batch(list[Delivered[V]], Generic[V]):
         return True
 
 
-class GroupSubscription(Generic[V]):
+class GroupSubscription[V]:
     """A member of a consumer group, returned by `Corgi.subscribe`. Use it with `async with`, or await `close()`.
 
     Messages that are never settled are redelivered to the partition's next owner. A subscription that is
@@ -232,7 +231,7 @@ class GroupSubscription(Generic[V]):
         return not self._member.units
 
 
-def group_subscription(
+def group_subscription[V](
     shell: Shell,
     topics: str | Iterable[str],
     group: str,

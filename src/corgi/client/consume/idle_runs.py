@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -30,7 +29,6 @@ lazy from corgi.client.transport.fetching import FetchTarget, fetch_first
 
 CHECK_S = (0.02, 0.5)  # the shortest and the longest pause while work is left
 
-T = TypeVar("T")
 Ends = dict[tuple[str, int], int]  # by topic and partition
 
 
@@ -160,7 +158,7 @@ async def _forward(stop: asyncio.Event, to: asyncio.Event) -> None:
     to.set()
 
 
-async def _unless(code: str, call: Awaitable[T]) -> T | None:
+async def _unless[T](code: str, call: Awaitable[T]) -> T | None:
     try:
         return await call
     except CorgiError as error:

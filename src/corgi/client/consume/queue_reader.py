@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Container, Sequence
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, as_bytes, group_name, topic_name
@@ -29,10 +29,9 @@ from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
-V = TypeVar("V")
 
 
-class QueueReader(Generic[V]):
+class QueueReader[V]:
     """An asynchronous iterator over one queue, returned by `Corgi.queue`.
 
     Settle each message before you request the next one, with `async with message:` or with `ack()`, `retry()` or

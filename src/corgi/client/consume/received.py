@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, override
+from typing import Any, Self, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
@@ -18,8 +18,6 @@ from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
 from corgi.client.messages import Message
 from corgi.client.transport.shell import check_process
-
-V = TypeVar("V")
 
 
 class Settlement:
@@ -97,7 +95,7 @@ def _is_own_thread(loop: asyncio.AbstractEventLoop) -> bool:
     return asyncio._get_running_loop() is loop and getattr(loop, "_thread_id", None) in (None, caller)
 
 
-class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its receiver
+class Received[V](Message[V], gc=True):  # it is in a cycle with its receiver
     """A message from a `Receiver`. Settle it once, from any thread. The methods return without waiting.
 
     `with message:` and `async with message:` acknowledge the message when the block ends. If the block raises an

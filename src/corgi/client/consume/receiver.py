@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, group_name, seconds
@@ -19,11 +19,10 @@ lazy from corgi.client.consume.handlers.runner import Decode
 lazy from corgi.client.consume.leases.pump import OnRevoked, Pump
 lazy from corgi.client.consume.received import Received
 
-V = TypeVar("V")
 PREFETCH_DEFAULT = 16
 
 
-class Receiver(Generic[V]):
+class Receiver[V]:
     """Pulls messages from topics with queues. Returned by `Corgi.receiver`.
 
     Use it with `async with`, or await `close()`. Iterating over it yields one message at a time.

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import retried_for
@@ -21,7 +21,6 @@ from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.messages import Message
 from corgi.client.transport.shell import Shell
 
-V = TypeVar("V")
 YIELD_S = 0.005  # a consumer that never has to wait yields to the event loop after this time
 
 
@@ -37,7 +36,7 @@ class SubscriptionStatistics(NamedTuple):
     damages: int
 
 
-class Subscription(Generic[V]):
+class Subscription[V]:
     """An asynchronous iterator over a topic, returned by `Corgi.subscribe`. Use it with `async with`, or close it."""
 
     def __init__(
@@ -203,7 +202,7 @@ class Subscription(Generic[V]):
                 waiter.set_result(None)
 
 
-def take_batch(messages: deque[Message[V]]) -> list[Message[V]]:
+def take_batch[V](messages: deque[Message[V]]) -> list[Message[V]]:
     """Remove and return the first messages, as long as they are from one partition."""
     batch: list[Message[V]] = []
     with suppress(IndexError):

@@ -8,12 +8,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Hashable, Sequence
 from itertools import islice
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Lanes(Generic[T]):
+class Lanes[T]:
     """``waiting`` is the number of queued items in all lanes."""
 
     __slots__ = ("_lanes", "waiting")

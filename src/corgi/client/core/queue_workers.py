@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
@@ -59,7 +59,7 @@ ALIGN_S = 0.25  # sleeping workers send their heartbeats at multiples of this on
 NAMED_BYTES_MAX = HEADER_BYTES_MAX // 2  # keys in one attach request; the leader asks again for the others
 
 
-Where: TypeAlias = tuple[TopicId, int, str, int]  # topic, partition, consumer group and session timeout
+type Where = tuple[TopicId, int, str, int]  # topic, partition, consumer group and session timeout
 
 
 class WorkerSpec(NamedTuple):

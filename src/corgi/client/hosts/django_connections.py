@@ -17,12 +17,10 @@ from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 logger = logging.getLogger("corgi.client")
 PING_S = 0.1  # the shortest interval between two checks of the shared thread, unless a job is retried
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 def is_configured() -> bool:
@@ -31,7 +29,7 @@ def is_configured() -> bool:
     return settings is not None and settings.configured
 
 
-def as_request(function: Callable[P, T]) -> Callable[P, T]:
+def as_request[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Return a function that closes its thread's broken and expired connections before and after each call."""
     return partial(_call_as_request, function) if "django.db" in sys.modules else function
 
@@ -67,13 +65,13 @@ class SharedThread:
             await asyncio.sleep(0)  # its first step queues the call
 
 
-def _run_in_executor(
+def _run_in_executor[T](
     run: Callable[..., T], is_in_job: Callable[[], bool], executor: object, func: Callable[..., object], *args: object
 ) -> T:
     return run(executor, as_request(func) if executor is None and is_in_job() else func, *args)
 
 
-def _call_as_request(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def _call_as_request[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     _for_each_connection(_close_if_old)
     try:
         return function(*args, **kwargs)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypedDict, TypeVar, Unpack, overload, override
+from typing import TypedDict, Unpack, overload, override
 
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.jobs.job_headers import check_job_options
@@ -45,7 +45,6 @@ from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 Value = bytes | str | None
 Key = bytes | str | None
 Item = bytes | str | tuple[Key, Value] | Message[bytes]
-T = TypeVar("T")
 
 YIELD_BYTES = 256 * 1024  # publish_many yields to the event loop after this many bytes
 YIELD_ITEMS = 512
@@ -554,7 +553,7 @@ def _check_not_deduplicated(dedup_id: object, dedup_for: object) -> None:
         raise CorgiError("invalid-argument", "replace cannot be combined with dedup_id or dedup_for")
 
 
-def pair_of(item: tuple[T, ...]) -> tuple[T, T]:
+def pair_of[T](item: tuple[T, ...]) -> tuple[T, T]:
     """Unpack a (key, value) item. Raises "invalid-argument" for a tuple of another length."""
     if len(item) != 2:
         raise CorgiError("invalid-argument", f"an item is a value, (key, value) or a Message, not a {len(item)}-tuple")

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.publish.transactions import Identity, Part, PartitionKey, Stored, TwoPhases
@@ -18,7 +17,6 @@ from corgi.client.transport.shell import Shell
 
 LEASE_S = 5.0
 RENEW_S = 1.0
-R = TypeVar("R")
 Store = Callable[[Sequence[Part]], Awaitable[list[Stored]]]
 
 
@@ -33,7 +31,7 @@ class RenewedTransaction:
         self._began_at = 0.0
         self._has_lease = True
 
-    async def run(self, places: Sequence[PartitionKey], write: Callable[[Store], Awaitable[R]]) -> R:
+    async def run[R](self, places: Sequence[PartitionKey], write: Callable[[Store], Awaitable[R]]) -> R:
         """Commit what ``write`` stores in ``places``, and return its result. It is called again after a lost lease.
 
         If this raises, the transaction may be open or committed until the producer is fenced.
@@ -53,7 +51,7 @@ class RenewedTransaction:
         await self._two_phases.begin(self._identity, places=places)
         return await self._commit(write)
 
-    async def _commit(self, write: Callable[[Store], Awaitable[R]]) -> R:
+    async def _commit[R](self, write: Callable[[Store], Awaitable[R]]) -> R:
         result = await write(self._store)
         await self._two_phases.commit(self._identity, timeout_s=self._timeout_s)
         return result

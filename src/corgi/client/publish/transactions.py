@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from corgi.base.auth.tokens import generated_name_prefix
 from corgi.base.errors import CorgiError
@@ -37,7 +37,6 @@ _ENDED_CODES = ("transaction-aborted", "transaction-ended")
 RENEW_NAME_S = 3600.0  # a producer's name is renewed before its next transaction once this has passed, or sooner
 PartitionKey = tuple[TopicId, int]
 Stored = tuple[int, int]  # offset, time in ms
-R = TypeVar("R", bound=m.WireMessage)
 _TransactionId = tuple[str, int, int, int]  # a transaction: name, producer id, epoch, number
 
 
@@ -343,7 +342,7 @@ class TwoPhases:
         await self._request_from_home(identity.name, ending, t.EndTransactionReply, timeout_s)
         identity.number += 1
 
-    async def _request_from_home(
+    async def _request_from_home[R: m.WireMessage](
         self, name: str, message: m.WireMessage, kind: type[R], timeout_s: float = 0.0, beside: Sequence[int] = ()
     ) -> R:
         """Send a request to the leader of the Paxos group that stores the name's record, to avoid forwarding."""

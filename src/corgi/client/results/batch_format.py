@@ -9,7 +9,6 @@ import struct
 import zlib
 from collections.abc import Iterator
 from itertools import chain, starmap
-from typing import TypeVar
 
 import msgspec
 
@@ -22,8 +21,6 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 from corgi.wire.ranges import I64
-
-T = TypeVar("T")
 
 CALLBACK_BYTES_MAX = 256 * KIB
 FAILURES_BYTES_MAX = 16 * KIB
@@ -127,7 +124,7 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
         raise CorgiError("codec", f"the batch is malformed: {error}") from error
 
 
-def decode(data: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
+def decode[T](data: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
     """Decode one of this module's structs. Raises "codec"."""
     try:
         return decoder.decode(data)

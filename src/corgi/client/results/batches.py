@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Generic, NamedTuple, TypeVar, cast, override
+from typing import NamedTuple, cast, override
 
 import msgspec
 
@@ -52,10 +52,8 @@ RECORD_OVERHEAD = 64
 YIELD_ITEMS = 2_000
 READ_JOBS = 2_000  # whose results are requested at a time
 
-R = TypeVar("R")
 
-
-class JobBatch(SubmittedJob[BatchResult], Generic[R]):
+class JobBatch[R](SubmittedJob[BatchResult]):
     """A batch from `Corgi.submit_batch` or `Corgi.batch`. It is a job itself, which succeeds when its jobs have ended.
 
     Its progress is `{"ended": ..., "total": ...}`.
@@ -164,7 +162,7 @@ class BatchSubmitter:
         self._two_phases = TwoPhases(watch.shell)
         self._producers = OwnProducers(watch.shell)
 
-    def resume(self, id_: str, decode: Callable[[bytes], R]) -> JobBatch[R]:
+    def resume[R](self, id_: str, decode: Callable[[bytes], R]) -> JobBatch[R]:
         """Implement ``Corgi.batch``."""
         address = parse_id(id_)
         if not is_batches_name(address.topic) or address.partition < 0:
@@ -172,7 +170,7 @@ class BatchSubmitter:
         return JobBatch(self._watch, address, decode)
 
     @write_call
-    async def submit(
+    async def submit[R](
         self, topic: str, items: Iterable[Item], decode: Callable[[bytes], R], options: BatchOptions
     ) -> JobBatch[R]:
         """Implement ``Corgi.submit_batch``."""

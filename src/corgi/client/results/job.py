@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Generic, TypeVar, cast, override
+from typing import Any, cast, override
 
 import msgspec
 from msgspec.structs import replace
@@ -25,8 +25,6 @@ lazy from corgi.client.values.supplements import supplemented
 lazy from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
 lazy from corgi.wire.group_bounds import NAME_CHARS_MAX
 lazy from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply, JobQuery, JobReport
-
-R = TypeVar("R")
 
 CANCEL_S = 30.0  # a new leader first waits for the workers
 CANCEL_ATTEMPTS = 20
@@ -85,7 +83,7 @@ class JobFailed(CorgiError):
         self.error = error
 
 
-class SubmittedJob(Generic[R]):
+class SubmittedJob[R]:
     """A job from `Corgi.submit` or `Corgi.job`."""
 
     def __init__(

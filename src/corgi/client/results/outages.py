@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.results.watch import is_outage
-
-T = TypeVar("T")
 
 PROBES_MAX = 4
 
@@ -20,7 +17,7 @@ class Outages:
         self._unavailable: set[tuple[str, int]] = set()
         self._probes = 0
 
-    async def send(self, topic: str, partition: int, request: Callable[[], Awaitable[T]]) -> T:
+    async def send[T](self, topic: str, partition: int, request: Callable[[], Awaitable[T]]) -> T:
         """Return the answer to a request, or raise "overloaded" without sending it."""
         is_probe = (topic, partition) in self._unavailable
         if is_probe and self._probes >= PROBES_MAX:

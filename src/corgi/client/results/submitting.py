@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -37,7 +37,6 @@ from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT, write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
-R = TypeVar("R")
 logger = logging.getLogger("corgi.client")
 
 WORKER_WAIT_S = 0.5  # for a worker that is starting, or is attaching to a new leader
@@ -79,7 +78,7 @@ class Submitter:
         self._publisher = publisher
         self._gatherer = publisher._gatherer
 
-    async def submit(
+    async def submit[R](
         self, topic: str, value: Value, decode: Callable[[bytes], R], options: SubmitOptions, *, request: bool = False
     ) -> SubmittedJob[R]:
         """Implement ``Corgi.submit``."""
@@ -145,13 +144,15 @@ class Submitter:
         except CorgiError, TypeError, KeyError:
             return None
 
-    def _stored(self, token: bytes, expires_ms: int, decode: Callable[[bytes], R], receipt: Receipt) -> SubmittedJob[R]:
+    def _stored[R](
+        self, token: bytes, expires_ms: int, decode: Callable[[bytes], R], receipt: Receipt
+    ) -> SubmittedJob[R]:
         if receipt.offset < 0:
             raise CorgiError("outcome-unknown", "the job was stored, but its offset was not reported")
         query = JobQuery(token, receipt.offset, expires_ms=expires_ms, scope=self._scope(receipt.topic))
         return SubmittedJob(self.watch, JobAddress(receipt.topic, receipt.partition, query), decode)
 
-    async def request(
+    async def request[R](
         self, topic: str, value: Value, decode: Callable[[bytes], R], timeout: Duration, options: RequestOptions
     ) -> R:
         """Implement ``Corgi.request``. The job expires with the timeout, in case this process dies."""
@@ -181,7 +182,7 @@ class Submitter:
         route = routing.topics.get(topic)
         return "" if route is None else scope_of(routing.history, route.topic)
 
-    async def _await_reply(self, submitting: asyncio.Task[SubmittedJob[R]], deadline: float, timeout_s: float) -> R:
+    async def _await_reply[R](self, submitting: asyncio.Task[SubmittedJob[R]], deadline: float, timeout_s: float) -> R:
         try:
             async with asyncio.timeout_at(deadline):
                 job = await asyncio.shield(submitting)
@@ -210,12 +211,12 @@ class Submitter:
         hint = "the request was withdrawn, but a worker may have started it"
         raise CorgiError("timeout", f"the request {job.id} got no result within {timeout_s:g} s", hint=hint)
 
-    async def _check_workers(self, job: SubmittedJob[R]) -> None:
+    async def _check_workers[R](self, job: SubmittedJob[R]) -> None:
         report = await self.watch.report(job._address, wait=False)
         if report.job.state in ("ready", "retrying") and not report.has_workers:
             raise CorgiError("no-worker", f"no worker is attached to the topic {job._address.topic!r}")
 
-    async def _replace(
+    async def _replace[R](
         self,
         topic: str,
         value: Value,
@@ -234,7 +235,7 @@ class Submitter:
         query = JobQuery(job_results.token_of(headers) or b"", timer=name, due_ms=timer.due, scope=self._scope(topic))
         return SubmittedJob(self.watch, JobAddress(topic, partition, query), decode)
 
-    async def _submit_named(
+    async def _submit_named[R](
         self,
         route: TopicRoute,
         value: Value,
@@ -253,7 +254,7 @@ class Submitter:
         holder = await submit_named(self._shell, route, name, token, fields, options.get("partition"), due, timeout_s)
         return SubmittedJob(self.watch, holder, decode, duplicate=holder.query.token != token)
 
-    async def _submit_unique(
+    async def _submit_unique[R](
         self,
         topic: str,
         value: Value,
@@ -280,7 +281,7 @@ class Submitter:
         return await self._submit_once(topic, value, decode, options, headers, once, name)
 
     @write_call
-    async def _submit_once(
+    async def _submit_once[R](
         self,
         topic: str,
         value: Value,
@@ -314,7 +315,7 @@ class Submitter:
         raise CorgiError("unsettled", f"the timer_id {once.timer_id!r} is being used by other jobs")
 
 
-async def _withdraw(submitting: asyncio.Task[SubmittedJob[R]]) -> None:
+async def _withdraw[R](submitting: asyncio.Task[SubmittedJob[R]]) -> None:
     try:
         await (await submitting).cancel()
     except CorgiError as error:

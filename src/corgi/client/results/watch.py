@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,7 +28,6 @@ GATHER_S = 0.05  # before polls that have ended are renewed, and before new call
 EAGER_POLLS_MAX = 128
 RETRY_S = (0.05, 2.0)
 OUTAGE_RETRY_S = (0.1, 0.5)  # for a worker, whose job waits meanwhile
-T = TypeVar("T")
 COMPANION_WAIT_S = 3.0  # a topic has no results topic while it is being created or deleted
 
 
@@ -56,7 +55,7 @@ class _Lane(NamedTuple):
     follows_progress: bool
 
 
-async def outlast_outage(shell: Shell, call: Callable[[], Awaitable[T]], *, unless: tuple[str, ...] = ()) -> T:
+async def outlast_outage[T](shell: Shell, call: Callable[[], Awaitable[T]], *, unless: tuple[str, ...] = ()) -> T:
     """Repeat an idempotent call during an outage. Other errors are raised, and so are the codes in ``unless``."""
     backoff = Backoff(*OUTAGE_RETRY_S, shell.chance)
     while True:

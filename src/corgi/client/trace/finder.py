@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from datetime import datetime
 from heapq import merge
 from itertools import chain, count, islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,9 +27,6 @@ from corgi.wire.messages import WireMessage
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
 
 REQUESTS_AT_ONCE = 8
-
-T = TypeVar("T")
-R = TypeVar("R", bound=WireMessage)
 
 
 class Hit(NamedTuple):
@@ -94,7 +91,7 @@ class Finder:
                 unread_ms = max(unread_ms, self._reached_ms[hit.partition])
         return taken
 
-    async def read(
+    async def read[T](
         self, hits: list[Hit], budget: PageBudget, read: Callable[[list[Hit], Load], Awaitable[list[T]]]
     ) -> list[T]:
         """Read the first of the hits that were just taken, as far as they fit. The search continues with the others."""
@@ -150,7 +147,9 @@ def requests_for(
     return [replace(request, partition=partition) for partition in range(route.partitions)]
 
 
-async def ask_leader(shell: Shell, route: TopicRoute, partition: int, request: WireMessage, kind: type[R]) -> R:
+async def ask_leader[R: WireMessage](
+    shell: Shell, route: TopicRoute, partition: int, request: WireMessage, kind: type[R]
+) -> R:
     """Send a search or trace request to the leader of a partition."""
     return await ask_for(shell, request, kind, group=int(route.groups[partition]))
 
@@ -162,7 +161,7 @@ def check_partition(route: TopicRoute, partition: int) -> None:
         raise CorgiError("unknown-partition", text)
 
 
-async def bounded(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def bounded[T](calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Await ``calls``, ``REQUESTS_AT_ONCE`` at a time. They must be created lazily, since an error drops the rest."""
     results: dict[int, T] = {}
     numbered = zip(count(), calls)

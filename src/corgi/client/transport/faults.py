@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from corgi.base.errors import CorgiError
 
@@ -19,11 +19,7 @@ class Breakable(Protocol):
         ...
 
 
-S = TypeVar("S", bound=Breakable)
-P = ParamSpec("P")
-
-
-def guarded(entry: Callable[Concatenate[S, P], None]) -> Callable[Concatenate[S, P], None]:
+def guarded[S: Breakable, **P](entry: Callable[Concatenate[S, P], None]) -> Callable[Concatenate[S, P], None]:
     """Decorate an event loop callback so that its exceptions fail the client instead of only being logged."""
 
     @wraps(entry)

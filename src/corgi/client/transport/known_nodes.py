@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -24,7 +23,6 @@ from corgi.base.ids import NodeId
 from corgi.client.core.links import Address
 from corgi.client.core.routing import Routing
 
-T = TypeVar("T")
 HEAD_START_S = 2.0  # for configured addresses that are probably gone
 OF_STRANGERS = ("wrong-cluster", "tls-failed", "tls-required", "malformed-frame")  # errors from a reused address
 
@@ -72,7 +70,7 @@ def restore(entries: Iterable[KnownNodes]) -> None:
     _table.update({entry.configured: entry for entry in entries})
 
 
-async def follow(
+async def follow[T](
     configured: Iterable[Address], attempt: Callable[[KnownNodes | None], Awaitable[T]], *, hurries: bool = False
 ) -> T:
     """Reach the cluster at the configured addresses or, if they are unreachable, the remembered one.

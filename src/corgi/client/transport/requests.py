@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import BY_CODE, TOPIC_FULL, CorgiError, error_from_number
@@ -25,8 +25,6 @@ from corgi.wire.messages import (
 )
 from corgi.wire.writes import is_write
 
-T = TypeVar("T")
-R = TypeVar("R", bound=WireMessage)
 LOOKUP_S_MIN = 0.8  # a write with a shorter timeout may still need this long to look its topic up
 WRITE_S_MIN = 0.1  # a write gets this long, however slow its lookup was
 EACH_NODE_S = 2.0  # timeout of a request sent to every node
@@ -114,7 +112,7 @@ async def ask_for_payload(
     return answer, payload
 
 
-async def ask_for(
+async def ask_for[R: WireMessage](
     shell: Shell,
     message: WireMessage,
     kind: type[R],
@@ -155,7 +153,7 @@ async def ask_for(
     return answer
 
 
-async def read_before_write(shell: Shell, read: Awaitable[T], timeout_s: float) -> T:
+async def read_before_write[T](shell: Shell, read: Awaitable[T], timeout_s: float) -> T:
     """Await a read that prepares a write, within that write's timeout. With 0, only ``request_timeout`` applies."""
     if not 0 < timeout_s < shell.options.request_timeout_s:
         return await read
@@ -199,7 +197,7 @@ async def route_of(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRou
     return shell.core.routing.topics[topic]
 
 
-async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> list[R]:
+async def ask_each_node[R: WireMessage](shell: Shell, message: WireMessage, kind: type[R]) -> list[R]:
     """Send a request to every connected node. Return the responses of type ``kind`` that arrive in time.
 
     Raises "permission-denied" if a node denies it, so that the node is not mistaken for one that is down.

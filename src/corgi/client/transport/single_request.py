@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
 
-R = TypeVar("R", bound=WireMessage)
 
-
-async def exchange(
+async def exchange[R: WireMessage](
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     software: str,

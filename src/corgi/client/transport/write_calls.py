@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from corgi.base.errors import CorgiError, reworded, write_error
 from corgi.base.jobs.origin_headers import is_named
@@ -27,8 +27,6 @@ from corgi.wire.steering_messages import CancelJob
 from corgi.wire.transaction_messages import EndTransaction, Settle, Transact, TransactReply
 from corgi.wire.writes import reports_change
 
-P = ParamSpec("P")
-T = TypeVar("T")
 CANCELLED_IN_DOUBT = "the write may have taken effect"  # a note of the CancelledError
 
 
@@ -74,7 +72,7 @@ def rule_out_effect() -> None:
         call.has_effect = False
 
 
-def write_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def write_call[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate a coroutine function that writes. Within another such call, it is one of that call's steps."""
 
     @wraps(function)
@@ -105,7 +103,7 @@ def write_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Cor
     return run
 
 
-async def gather_writes(steps: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_writes[T](steps: Iterable[Awaitable[T]]) -> list[T]:
     """Run steps of the current call concurrently. The first error is raised only after all of them have ended."""
     call = current_call()
     tasks = [asyncio.ensure_future(step) for step in steps]

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, ClassVar, TypeVar, override
+from typing import Any, ClassVar, override
 
 from celery import maybe_signature, signals, states
 from celery.app.task import Context
@@ -34,7 +34,6 @@ from corgi.contrib.jobs.result_batches import VALUE_BYTES_MAX, Result
 from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
-T = TypeVar("T")
 Failure = type[ResultNotRead | ResultNotStored]
 READS_AT_ONCE = 500
 INTERVAL_S = 0.5  # between calls of `on_interval`
@@ -396,18 +395,18 @@ class CorgiBackend(private.Backend):
         client = self._client(ResultNotStored)
         return _shared(client, Chords, client, self._cluster.chords, self._chords_expire)
 
-    def _read(self, function: Callable[[Corgi], Awaitable[T]], progress: Callable[[], object] = lambda: None) -> T:
+    def _read[T](self, function: Callable[[Corgi], Awaitable[T]], progress: Callable[[], object] = lambda: None) -> T:
         if (deadline := _read_deadline.get()) < math.inf:
             return self._call(function, ResultNotRead, limits.answered_within(deadline - time.monotonic(), progress))
         return self._call(function, ResultNotRead, limits.REQUESTS)
 
-    def _write(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+    def _write[T](self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         return self._call(function, ResultNotStored, limits.PUBLISHES)
 
-    def _store_chord(self, function: Callable[[Corgi], Awaitable[T]], *, finished: bool = False) -> T:
+    def _store_chord[T](self, function: Callable[[Corgi], Awaitable[T]], *, finished: bool = False) -> T:
         return self._persist(lambda: self._write(function), finished=finished)
 
-    def _call(self, function: Callable[[Corgi], Awaitable[T]], failure: Failure, limit: limits.Limit) -> T:
+    def _call[T](self, function: Callable[[Corgi], Awaitable[T]], failure: Failure, limit: limits.Limit) -> T:
         client = self._client(failure)
         client.connection.serves_tasks |= self._serves_worker()
         wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)
@@ -427,7 +426,7 @@ class CorgiBackend(private.Backend):
         except CorgiError as error:
             raise failure.of(error) from None
 
-    def _persist(self, function: Callable[[], T], *, retried: bool = False, finished: bool = False) -> T:
+    def _persist[T](self, function: Callable[[], T], *, retried: bool = False, finished: bool = False) -> T:
         """Repeat a call that an outage interrupts, in a worker or with `result_backend_always_retry`.
 
         Args:
@@ -459,7 +458,7 @@ class CorgiBackend(private.Backend):
         return self.in_worker or (task is not None and not task.request.is_eager)
 
 
-def _shared(client: jobs.ProcessClient, kind: Callable[..., T], *arguments: object) -> T:
+def _shared[T](client: jobs.ProcessClient, kind: Callable[..., T], *arguments: object) -> T:
     """Return an object for the whole process. Celery creates a backend for each thread and greenlet."""
     shared, key = client.shared, (kind, *arguments)
     found: T = shared.get(key) or shared.setdefault(key, kind(*arguments))

@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import current_task
 
@@ -55,7 +55,6 @@ from corgi.contrib.jobs.workers import is_ended_task
 from corgi.integration import Header
 
 logger = logging.getLogger("corgi.celery")
-T = TypeVar("T")
 KEY_HEADER = "corgi_key"  # a task header, so that retries keep it
 DEDUP_OPTION = "corgi_dedup_id"  # an option of apply_async, which retries do not repeat
 JOB_FIELD = "corgi_job"  # in the delivery_info of a task: the ID of its job
@@ -107,7 +106,7 @@ class Broker:
         self._sending: asyncio.Task[None] | None = None
         self._dropping = False
 
-    def call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+    def call[T](self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         """Run a coroutine function from any thread. Fail early if no node is connected."""
         wait_s = patience_s(self.cluster.publish_timeout_s)
 
@@ -118,7 +117,7 @@ class Broker:
             return self.client.wait_for(call, limit=limits.answered_within(timeout_s))
         return self.client.wait_for(call, limit=request_limit(wait_s, limits.REQUESTS))
 
-    def declare(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+    def declare[T](self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         """Like `call`, for a declaration that a publish makes. In a task, it waits as long as the publish would."""
         if not is_in_task() or command_timeout_s() is not None:
             return self.call(function)

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import kombu.message
 from amqp.protocol import queue_declare_ok_t
@@ -37,7 +37,6 @@ from corgi.contrib.jobs.settlements import BUSY_LINGER_S, LINGER_S, Settlements
 from corgi.contrib.jobs.starts import Start
 from corgi.contrib.private import celery as private
 
-T = TypeVar("T")
 EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
 NOT_FOUND = 404
 REQUEUE_S = 0.001
@@ -654,7 +653,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         broadcast = self._owner.broker.routes.kind(exchange) in ("fanout", "topic")
         return None if broadcast else reply_key(exchange, routing_key)
 
-    def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+    def _call[T](self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         broker = self._owner.broker
         try:
             return broker.declare(function) if private.is_publishing() else broker.call(function)

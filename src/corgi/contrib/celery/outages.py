@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from celery import current_task
 
@@ -14,7 +13,6 @@ from corgi._internal import limits
 from corgi.contrib import jobs
 from corgi.contrib.private import celery as private
 
-T = TypeVar("T")
 RECONNECT_S = 0.5  # how long a call outside a task waits for a node; Celery's default policy makes five such calls
 POLL_S = 0.02
 REPEAT_PAUSE_S = 0.2
@@ -49,7 +47,7 @@ def is_in_task() -> bool:
     return bool(current_task) and not current_task.request.is_eager
 
 
-async def repeated(function: Callable[[], Awaitable[T]], for_s: float) -> T:
+async def repeated[T](function: Callable[[], Awaitable[T]], for_s: float) -> T:
     """Repeat a call while it fails with a retryable error, for up to `for_s`.
 
     A node without a majority stays connected, so waiting for a node does not outlast that outage.

@@ -7,7 +7,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
-from typing import Any, TypeVar, override
+from typing import Any, override
 
 from corgi import Corgi, CorgiError, connect
 from corgi._internal import (
@@ -21,7 +21,6 @@ from corgi._internal import (
 from corgi.base.support.backoff import Backoff
 
 logger = logging.getLogger("corgi.jobs")
-T = TypeVar("T")
 Cluster = str | Connecting | None
 ChooseCluster = Callable[[Cluster, Mapping[str, Any]], Cluster]  # for a `Connection` with these arguments
 RETRY_S = 1.0
@@ -92,7 +91,7 @@ class Connection(LazyClient):
         self._sole_client = mq
         return None
 
-    async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
+    async def persist[T](self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
         """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""
         reported = ""
         slow = Backoff(RETRY_S, SLOW_RETRY_MAX_S, random.random)
@@ -127,7 +126,7 @@ class Connection(LazyClient):
         return mq
 
 
-async def _run_persisting(action: Callable[[Corgi], Awaitable[T]], mq: Corgi) -> T:
+async def _run_persisting[T](action: Callable[[Corgi], Awaitable[T]], mq: Corgi) -> T:
     token = _persisting.set(True)
     try:
         return await action(mq)

@@ -7,13 +7,11 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TypeVar
 
-T = TypeVar("T")
 _thread = threading.local()
 
 
-def run_in_copy(function: Callable[..., T], *arguments: object) -> T:
+def run_in_copy[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function so that the context variables which it sets end with the call."""
     if not hasattr(_thread, "has_caches") and "django.core.cache" in sys.modules:
         _thread.has_caches = True

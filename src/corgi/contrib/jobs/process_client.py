@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import closing, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi import Corgi, CorgiError, Receipt
 from corgi._internal import (
@@ -31,7 +31,6 @@ from corgi.contrib.jobs.connection import Cluster, Connection
 from corgi.contrib.jobs.tokens import hashable_token
 
 logger = logging.getLogger("corgi.jobs")
-T = TypeVar("T")
 CLOSE_S = 5.0  # how long a process that exits waits for its pending acknowledgements and messages
 START_S = 60.0  # a new thread that needs longer is deadlocked, as by a lock that its caller holds
 
@@ -86,7 +85,7 @@ class ProcessClient:
         """Whether the client was closed, has lost its thread, or was inherited from the parent process."""
         return self._is_closing or self._calls.is_refusing or self._calls.is_inherited
 
-    def call(
+    def call[T](
         self,
         function: Callable[[Corgi], Awaitable[T]],
         timeout_s: float | None = None,
@@ -110,7 +109,7 @@ class ProcessClient:
 
         return self.wait_for(connected, timeout_s, limit=limit)
 
-    def wait_for(
+    def wait_for[T](
         self,
         function: Callable[[], Awaitable[T]],
         timeout_s: float | None = None,
@@ -168,7 +167,7 @@ class ProcessClient:
         """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
         return await self.connection.client()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T], *, finish: bool = False) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T], *, finish: bool = False) -> asyncio.Task[T]:
         """Start a background task. `close` cancels it, or with `finish` first waits for it."""
         task = self._loop.create_task(coroutine)
         for tasks in (self._tasks, self._to_finish) if finish else (self._tasks,):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi import Corgi, CorgiError, TopicDescription
 from corgi.base.jobs.end_notices import SOURCE_LABEL
@@ -12,7 +12,6 @@ from corgi.contrib.jobs.connection import is_transient
 from corgi.contrib.jobs.names import GROUP
 from corgi.integration import BATCH_BYTES_MAX
 
-T = TypeVar("T")
 PRIORITIES = 16  # the levels are 0 to 15; a higher one runs sooner
 TRACEABLE_MS = 3_600_000  # how long finished tasks stay stored: the default search range of `corgi trace`
 NOTICES_KEPT_MS = 30 * 86_400_000  # how long an end notice waits for a worker
@@ -103,7 +102,7 @@ async def purge_tasks(mq: Corgi, topic: str) -> int:
     return await mq.queues.purge_all(topic, group=GROUP, delayed=True)
 
 
-async def creating(use: Callable[[], Awaitable[T]], create: Callable[[], Awaitable[object]]) -> T:
+async def creating[T](use: Callable[[], Awaitable[T]], create: Callable[[], Awaitable[object]]) -> T:
     """Call `use`. If its topic does not exist, call `create` and try once more."""
     try:
         return await use()

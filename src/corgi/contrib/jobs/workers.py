@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi import Corgi, CorgiError, Receipt, Received, Receiver
 from corgi._internal import RETRY_OF, Handover, continuing, limits, seconds
@@ -28,7 +28,6 @@ from corgi.contrib.jobs.settlements import Settlements
 from corgi.contrib.jobs.topics import creating, ensure_task_queue
 
 logger = logging.getLogger("corgi.jobs")
-T = TypeVar("T")
 Prepare = Callable[[Corgi, Sequence[str]], Awaitable[Sequence[str]]]
 PREFETCH_MAX = 10_000
 HEADER_CHARACTERS_MAX = 500
@@ -65,7 +64,7 @@ def task_headers(name: str, task_id: str, args: object = (), kwargs: object = No
     return {header: text[:HEADER_CHARACTERS_MAX].encode(errors="backslashreplace") for header, text in texts.items()}
 
 
-async def request(connection: Connection, action: Callable[[Corgi], Awaitable[T]]) -> T:
+async def request[T](connection: Connection, action: Callable[[Corgi], Awaitable[T]]) -> T:
     """Run an action that is safe to repeat. On behalf of a running task, repeat it until the cluster is available."""
     if current_task.get() is None:
         return await action(await connection.client())
@@ -157,7 +156,7 @@ def is_ended_task(task_id: object) -> bool:
     return notice.header("id") == str(task_id).encode(errors="backslashreplace")
 
 
-def wait_for(client: ProcessClient, function: Callable[[Connection], Awaitable[T]], limit: limits.Limit) -> T:
+def wait_for[T](client: ProcessClient, function: Callable[[Connection], Awaitable[T]], limit: limits.Limit) -> T:
     """Run a coroutine function in the client's thread. The limit is as in `limit_outside_task`."""
     message = current_task.get()
 
@@ -168,7 +167,7 @@ def wait_for(client: ProcessClient, function: Callable[[Connection], Awaitable[T
     return client.wait_for(run, limit=limit_outside_task(limit))
 
 
-def call(client: ProcessClient, action: Callable[[Corgi], Awaitable[T]], limit: limits.Limit = limits.REQUESTS) -> T:
+def call[T](client: ProcessClient, action: Callable[[Corgi], Awaitable[T]], limit: limits.Limit = limits.REQUESTS) -> T:
     """The blocking form of `request`."""
     return wait_for(client, lambda connection: request(connection, action), limit)
 

@@ -23,7 +23,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import sqlalchemy as sa
@@ -60,9 +60,7 @@ CONCURRENCY_MAX = 512  # threads
 CLOSE_S = 5.0  # how long the end of a run waits for its own statements
 _MAYBE_LOCKED = "the transaction has timed out; repeating it to find out whether it waited for a lock"
 _LOCKED = "another database session holds a lock that the transaction needs; waiting for it uses no attempt"
-T = TypeVar("T")
-V = TypeVar("V")
-Handler = Callable[[sa.Connection, Sequence[Delivered[V]]], object]
+type Handler[V] = Callable[[sa.Connection, Sequence[Delivered[V]]], object]
 
 
 class StoredCheckpoint(NamedTuple):
@@ -191,7 +189,7 @@ class Database:
         self._letters.forget(consumer_group=group)
         return deleted
 
-    async def run(
+    async def run[V](
         self,
         mq: Corgi,
         handler: Handler[V],
@@ -313,7 +311,7 @@ class _Store:
             async with asyncio.timeout(CLOSE_S):
                 await asyncio.gather(*map(asyncio.wrap_future, self._own_work.copy()), return_exceptions=True)
 
-    def in_thread(self, work: Callable[[], T], *, calls_handler: bool = False) -> asyncio.Future[T]:
+    def in_thread[T](self, work: Callable[[], T], *, calls_handler: bool = False) -> asyncio.Future[T]:
         future = self._pool.submit(work)
         if not calls_handler:
             self._own_work.add(future)
@@ -368,7 +366,7 @@ class _Store:
         with own_transaction(self._engine, self._idle_timeout_s) as connection:
             connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=lowest))
 
-    async def _bookkeeping(self, work: Callable[[], T]) -> T:
+    async def _bookkeeping[T](self, work: Callable[[], T]) -> T:
         try:
             return await self.in_thread(work)
         except Exception as error:
@@ -526,7 +524,7 @@ def _unmarked(owner_epoch: sa.ColumnElement[int]) -> sa.ColumnElement[int]:
     return sa.case((owner_epoch < 0, -1 - owner_epoch), else_=owner_epoch)
 
 
-def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[Delivered[V]]:
+def _decoded[V](topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[Delivered[V]]:
     """Return copies with decoded values. Raises Rejected for an invalid value."""
     try:
         return [

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 
 import sqlalchemy as sa
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:  # SQLAlchemy's asyncio module needs greenlet, which is option
 
 logger = logging.getLogger("corgi.outbox")
 CLOSE_S = 5.0  # for sending the last messages
-T = TypeVar("T")
 Transact = Callable[[Callable[[sa.Connection], Any]], Awaitable[Any]]  # calls a function with a new connection
 
 
@@ -130,7 +129,7 @@ class Outbox:
             self._statements.remove(connection, [row.message_id])
             raise
 
-    async def _transact(self, work: Callable[[sa.Connection], T]) -> T:
+    async def _transact[T](self, work: Callable[[sa.Connection], T]) -> T:
         def connected() -> T:
             with self._engine.connect() as connection:
                 return work(connection)
@@ -197,7 +196,7 @@ class AsyncOutbox:
             await connection.run_sync(self._statements.remove, [row.message_id])
             raise
 
-    async def _transact(self, work: Callable[[sa.Connection], T]) -> T:
+    async def _transact[T](self, work: Callable[[sa.Connection], T]) -> T:
         async with self._engine.connect() as connection:
             return await connection.run_sync(work)
 
@@ -267,7 +266,7 @@ class _Sender:
     async def is_abandoned(self, message_id: str) -> bool:
         return await self._run(partial(self._statements.is_abandoned, message_id=message_id))
 
-    async def _run(self, work: Callable[[sa.Connection], T]) -> T:
+    async def _run[T](self, work: Callable[[sa.Connection], T]) -> T:
         """Run a transaction for which ``close`` waits, so that the application can then dispose of its engine."""
         transaction: asyncio.Future[T] = asyncio.ensure_future(self._transact(work))
         self._transactions.add(transaction)

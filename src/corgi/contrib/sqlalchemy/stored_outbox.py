@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import sqlalchemy as sa
 
@@ -24,8 +24,6 @@ from corgi.contrib.stored_outbox.threaded import ThreadedRelay, transact_in_thre
 if TYPE_CHECKING:  # SQLAlchemy's asyncio module needs greenlet, which is optional
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
     from sqlalchemy.orm import Session, scoped_session
-
-T = TypeVar("T")
 
 
 class StoredOutbox:
@@ -268,7 +266,7 @@ class AsyncStoredOutbox:
     async def _drain(self, servers: str) -> None:
         await drain(servers, self._transact, self._table.producer)
 
-    async def _transact(self, work: Callable[[Statements], T]) -> T:
+    async def _transact[T](self, work: Callable[[Statements], T]) -> T:
         def run(connection: sa.Connection) -> T:
             with self._table.begin(connection) as statements:
                 return work(statements)

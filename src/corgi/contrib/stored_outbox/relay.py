@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import takewhile
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of, retrieve_exception
@@ -38,7 +38,6 @@ DISCONNECT_S = 0.5  # for closing the client, if the messages have used up CLOSE
 WARNING_INTERVAL_S = 60.0
 LANES_MAX = 500  # including those that wait for a retry
 RUNS_MAX = 32  # in memory at once
-T = TypeVar("T")
 
 
 class Relay:
@@ -235,7 +234,7 @@ class Relay:
         except Exception as error:  # noqa: BLE001 - of any database driver
             self._warn(error)
 
-    async def _transact(self, work: Callable[[Statements], T]) -> T:
+    async def _transact[T](self, work: Callable[[Statements], T]) -> T:
         """Run one transaction at a time, and each to its end, so that the relay uses one connection."""
         await self._database.acquire()
         self._transaction = transaction = asyncio.create_task(self._transact_now(work))

@@ -10,7 +10,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from secrets import token_hex
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from corgi import Check, Corgi, CorgiError
 from corgi._internal import (
@@ -37,7 +37,6 @@ GAP_HINT = (
     "delete the rows that must not be repeated; then run `python -m corgi.contrib.sqlalchemy confirm`,"
     " or with Django `manage.py corgi_outbox confirm`"
 )
-T = TypeVar("T")
 EnsureTopic = Callable[[Corgi, str, Sequence[Row]], Awaitable[None]]  # makes a topic ready for these rows
 
 
@@ -48,7 +47,7 @@ class OvertakenError(Exception):
 class Transact(Protocol):
     """Calls a function in a transaction of its own, and returns the connection."""
 
-    async def __call__(self, work: Callable[[Statements], T], /) -> T: ...
+    async def __call__[T](self, work: Callable[[Statements], T], /) -> T: ...
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi import CorgiError
 from corgi._internal import CallAbandonedError, limits
@@ -22,7 +22,6 @@ from corgi.contrib.stored_outbox.relay import CLOSE_S, Relay, logger
 from corgi.contrib.stored_outbox.runs import EnsureTopic
 from corgi.contrib.stored_outbox.statements import Statements
 
-T = TypeVar("T")
 Begin = Callable[[], AbstractContextManager[Statements]]
 
 
@@ -86,7 +85,7 @@ class ThreadedRelay:
     async def _close_relay(self) -> None:
         await self._started().close()
 
-    async def _transact(self, work: Callable[[Statements], T]) -> T:
+    async def _transact[T](self, work: Callable[[Statements], T]) -> T:
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._requests.put_nowait((work, result))
         return await asyncio.shield(result)
@@ -106,7 +105,7 @@ class ThreadedRelay:
                     self._client.post(result.set_result, value)
 
 
-async def transact_in_thread(begin: Begin, work: Callable[[Statements], T]) -> T:
+async def transact_in_thread[T](begin: Begin, work: Callable[[Statements], T]) -> T:
     """Run a transaction of a synchronous database in any thread of the event loop's pool."""
 
     def run() -> T:

@@ -6,7 +6,7 @@ The state machine and the node implement them, so delivery depends on neither co
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -86,13 +86,12 @@ ValueLength = Callable[[GroupId, Slot], int]
 """Returns the length of a value without reading it, or 0 if unknown."""
 
 
-E = TypeVar("E", bound=BatchEntry)
-
-
 class ObjectParts(Protocol):
     """Selects what a reader downloads of an object."""
 
-    def part_of(self, group: GroupId, log: AppliedLog, entry: E, offset: Offset, time_ms: int | None = None) -> E:
+    def part_of[E: BatchEntry](
+        self, group: GroupId, log: AppliedLog, entry: E, offset: Offset, time_ms: int | None = None
+    ) -> E:
         """Return the entry of the first part of an object that reaches ``offset`` and ``time_ms``, or of its last.
 
         The caller must read the result's slot at once. If it has to wait, it must then ask for the part again.

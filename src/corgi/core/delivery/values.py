@@ -31,7 +31,7 @@ from corgi.core.delivery.limits import (
     COLD_CACHE_BYTES,
     COLD_CACHE_VALUES,
 )
-from corgi.core.delivery.ports import AppliedLog, E, ObjectParts, ReadCachedValue, ReadValue, ValueLength
+from corgi.core.delivery.ports import AppliedLog, BatchEntry, ObjectParts, ReadCachedValue, ReadValue, ValueLength
 
 _Key = tuple[GroupId, Slot]
 
@@ -144,7 +144,9 @@ class Values:
                 return  # this and all later values are in memory
             self._started(key)
 
-    def part_of(self, group: GroupId, log: AppliedLog, entry: E, offset: Offset, time_ms: int | None = None) -> E:
+    def part_of[E: BatchEntry](
+        self, group: GroupId, log: AppliedLog, entry: E, offset: Offset, time_ms: int | None = None
+    ) -> E:
         """Return the entry to ``get``: for an object the part that ``ObjectParts`` selects, and else the same entry."""
         if entry.slot < FIRST_OBJECT or self._objects is None:
             return entry

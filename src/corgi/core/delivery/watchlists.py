@@ -9,7 +9,7 @@ Invariant: while a request is pending, ``parts`` has the part of each active wat
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from corgi.base.ports import ClientSession
 from corgi.core.delivery.parts import Part
@@ -27,10 +27,7 @@ class Watch:
         self.log: AppliedLog | None = None
 
 
-W = TypeVar("W", bound=Watch)
-
-
-class Watchlist(Generic[W]):
+class Watchlist[W: Watch]:
     """The watches of one reader.
 
     Attributes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 import msgspec
 from litestar.di import NamedDependency
@@ -18,7 +18,6 @@ from corgi.gateway.context import Gateway
 from corgi.gateway.limits import PAGE_ITEMS_MAX
 from corgi.integration import NAME_MAX
 
-T = TypeVar("T")
 DURATION_PATTERN = r"^(?:[0-9]{1,9}(?:\.[0-9]{1,9})?|(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h|d)){1,5})$"
 
 Client = NamedDependency[SkipValidation[Corgi]]
@@ -37,7 +36,7 @@ Limit = Annotated[int, QueryParameter(description="The maximum number of items."
 After = Annotated[str | None, QueryParameter(description="The `next` of the previous page.")]
 
 
-class Page(msgspec.Struct, Generic[T]):
+class Page[T](msgspec.Struct):
     """Part of a list.
 
     Attributes:
@@ -49,7 +48,7 @@ class Page(msgspec.Struct, Generic[T]):
     next: str | None
 
 
-def page_of(items: Iterable[T], name: Callable[[T], str], after: str | None, limit: int) -> Page[T]:
+def page_of[T](items: Iterable[T], name: Callable[[T], str], after: str | None, limit: int) -> Page[T]:
     """Return a page in the order of the names. Items that are added or removed meanwhile do not shift the others."""
     ordered = sorted(items, key=name)
     first = 0 if after is None else bisect_right(ordered, after, key=name)

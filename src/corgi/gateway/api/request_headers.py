@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Iterable, Sequence
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.gateway.limits import KEEP_HEADERS_MAX
 from corgi.integration import Header, TraceHeaders, current_trace, follow_trace, trace_of
 
-T = TypeVar("T")
 RequestHeaders = Iterable[tuple[bytes, bytes]]  # with lower-case names
 
 _RESERVED = b"corgi-"  # these headers control delivery, which a webhook's sender must not do
@@ -54,7 +52,7 @@ def request_trace(request: RequestHeaders) -> TraceHeaders | None:
     return trace_of(found) if len(parents) == 1 and _TRACEPARENT.fullmatch(parents[0]) else None
 
 
-async def traced(request: RequestHeaders, publishing: Awaitable[T]) -> T:
+async def traced[T](request: RequestHeaders, publishing: Awaitable[T]) -> T:
     """Publish within the request's trace. The next request of the connection can inherit this task's context."""
     outer = current_trace()
     follow_trace(request_trace(request))

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.gateway.problems import error_of
 
-T = TypeVar("T")
 FRESH_S = 0.5
 REST_FACTOR = 10  # a query that took t seconds is not repeated for 10t, which bounds the load on the nodes
 REST_MAX_S = 10.0
@@ -18,7 +16,7 @@ WAIT_S = 0.1  # how long a page waits for a refresh before it shows the previous
 AFTER_PAGE_S = 0.25  # a slow refresh starts this much later, so that it does not delay the page that asked for it
 
 
-class Feed(Generic[T]):
+class Feed[T]:
     """The latest result of one query. At most one refresh runs at a time.
 
     Attributes:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,7 +29,6 @@ from corgi.gateway.console.queue_counts import if_known
 from corgi.gateway.console.series import FINE_S, Series
 from corgi.gateway.pool import ClientPool
 
-T = TypeVar("T")
 SAMPLE_S = 2.0
 IDLE_S = 3_600.0
 MONITORS_MAX = 16
@@ -102,7 +101,7 @@ class Monitor:
         """Borrow the caller's client for work that outlives a request."""
         return self._pool.lease(self.credentials)
 
-    def feed(self, key: Hashable, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
+    def feed[T](self, key: Hashable, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
         """Return the feed of a query that runs only while a page asks for it."""
         feed = self._on_demand[key] = self._on_demand.pop(key) if key in self._on_demand else self._feed(query)
         if len(self._on_demand) > FEEDS_MAX:
@@ -167,7 +166,7 @@ class Monitor:
     def _sampled(self) -> tuple[Feed[Any], ...]:
         return self.health, self.topics, self.totals, self.groups, self.lags, self.dead
 
-    def _feed(self, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
+    def _feed[T](self, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
         async def leased() -> T:
             async with self.lease() as mq:
                 return await query(mq)
@@ -175,7 +174,7 @@ class Monitor:
         return Feed(leased)
 
     @staticmethod
-    async def _known(feed: Feed[T]) -> T:
+    async def _known[T](feed: Feed[T]) -> T:
         """Return a feed's value, waiting for the first one if necessary."""
         value = feed.value if feed.value is not None else await feed.get(60.0)
         if value is None:

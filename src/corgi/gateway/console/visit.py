@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from corgi import Corgi
@@ -17,7 +17,6 @@ from corgi.gateway.console.formats import url
 from corgi.gateway.console.monitor import Monitor
 from corgi.integration import OFFSET_MAX
 
-T = TypeVar("T")
 ROWS = 50  # per page of a list
 FIELDS_MAX = 1_000
 

@@ -5,11 +5,10 @@ a zero byte | schema ID, a big-endian u32 | for Protobuf: message indexes | the 
 
 from __future__ import annotations
 
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 
-T = TypeVar("T")
 PREFIX_BYTES = 5
 _LENGTH_BYTES = 4
 
@@ -61,7 +60,7 @@ def send(pipe: IO[bytes], item: Job | Decoded) -> None:
     pipe.flush()
 
 
-def receive(pipe: IO[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T | None:
+def receive[T](pipe: IO[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T | None:
     """Return the next item, or None if the other process has ended."""
     length = int.from_bytes(pipe.read(_LENGTH_BYTES), "big")
     body = pipe.read(length)

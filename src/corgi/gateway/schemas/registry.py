@@ -10,7 +10,6 @@ import http.client
 import time
 from collections.abc import Callable
 from contextlib import closing
-from typing import TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
@@ -19,8 +18,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.gateway.schemas.framing import Schema
 
-K = TypeVar("K")
-T = TypeVar("T")
 TIMEOUT_S = 3.0  # of one request
 RETRY_S = 10.0  # how long a failure is remembered
 SCHEMAS_MAX = 1_000  # in the cache
@@ -120,7 +117,7 @@ class Registry:
             self._add_references(found, query, texts, seen)
             texts[reference.name] = found.schema
 
-    def _get(self, path: str, decoder: msgspec.json.Decoder[T], what: str) -> T:
+    def _get[T](self, path: str, decoder: msgspec.json.Decoder[T], what: str) -> T:
         status, body = self._request(path)
         if status in (401, 403):
             raise CorgiError("codec", f"the registry denied access to {what} (HTTP {status}); check the credentials")
@@ -150,7 +147,7 @@ class Registry:
             raise CorgiError("unreachable", f"the registry is unreachable: {str(error)[:200]}") from None
 
 
-def _remember(cache: dict[K, T], key: K, value: T) -> None:
+def _remember[K, T](cache: dict[K, T], key: K, value: T) -> None:
     if len(cache) >= SCHEMAS_MAX:
         del cache[next(iter(cache))]
     cache[key] = value

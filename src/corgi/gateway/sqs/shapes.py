@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 Result = dict[str, Any] | None  # the members of a response, or None if the action has no output
-E = TypeVar("E")
 
 
 class Shape(msgspec.Struct, rename="pascal", kw_only=True):
@@ -78,7 +77,7 @@ class Settle(OfQueue, kw_only=True):
     visibility_timeout: int | None = None
 
 
-class Batch(OfQueue, Generic[E]):
+class Batch[E](OfQueue):
     entries: list[E] = []
 
 

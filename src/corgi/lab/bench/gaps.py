@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_DEFAULT, SUSPICION_S
@@ -33,7 +33,7 @@ HEALTHY_S = 30.0
 HOME_S = 15.0
 POLL_S = 0.1
 
-Fault: TypeAlias = Callable[[ChaosCluster, int, float], Awaitable[None]]
+type Fault = Callable[[ChaosCluster, int, float], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable
-from typing import Literal, TypeAlias, override
+from typing import Literal, override
 
 from msgspec import structs
 
@@ -30,7 +30,7 @@ NEAR = 0.8  # probability that a random reader starts within the last NEAR_RECOR
 NEAR_RECORDS = 500
 VISIT_RECORDS = 1_000  # per subscription; without a limit, random readers would dominate a long history
 EXISTS = "exists"  # the state of a topic's register
-CallStatus: TypeAlias = Literal["ok", "refused", "failed", "unknown"]
+type CallStatus = Literal["ok", "refused", "failed", "unknown"]
 MAYBE_STORED = "may be stored"  # the phrase by which an error reports that an attempt was sent
 
 

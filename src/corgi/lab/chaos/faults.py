@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
@@ -24,7 +24,7 @@ from corgi.lab.chaos.cluster import ChaosCluster
 from corgi.lab.chaos.logs import has_event
 from corgi.lab.chaos.network import CLIENTS, PacketNetwork
 
-Part: TypeAlias = Literal["process", "links", "disk", "replicas", "lasting"]
+type Part = Literal["process", "links", "disk", "replicas", "lasting"]
 RESETS = 5
 SPOOLING_S = 1.5
 DRAIN_S = 30.0  # the longest wait for a drain before it is cancelled
@@ -81,7 +81,7 @@ class Victim:
         return ""
 
 
-Act: TypeAlias = Callable[[Victim], Awaitable[str]]
+type Act = Callable[[Victim], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@ format."""
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -12,12 +12,12 @@ from corgi.lab.history.model import NEVER, State
 
 VERSION = 1
 
-Name: TypeAlias = Annotated[str, Meta(max_length=1000)]
-Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**31 - 1)]
-Offset: TypeAlias = Annotated[int, Meta(ge=-1, le=2**63 - 1)]
-Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-Time: TypeAlias = Annotated[float, Meta(ge=-1.0, le=1e12)]
-Records: TypeAlias = tuple[tuple[Position, str], ...]
+type Name = Annotated[str, Meta(max_length=1000)]
+type Number = Annotated[int, Meta(ge=0, le=2**31 - 1)]
+type Offset = Annotated[int, Meta(ge=-1, le=2**63 - 1)]
+type Position = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+type Time = Annotated[float, Meta(ge=-1.0, le=1e12)]
+type Records = tuple[tuple[Position, str], ...]
 
 
 class Line(msgspec.Struct, forbid_unknown_fields=True, tag_field="type", frozen=True, gc=False):
@@ -151,7 +151,7 @@ class UnfinishedLine(Line, tag="unfinished", frozen=True, gc=False):
     detail: str
 
 
-AnyLine: TypeAlias = (
+type AnyLine = (
     HistoryLine
     | SendLine
     | ReadLine

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias, override
+from typing import Final, NamedTuple, override
 
 from corgi.lab.history.tally import Tally
 
@@ -28,9 +28,9 @@ HANDLING_GIVEN_UP: Final = "given-up"
 NEVER = -1.0  # the time of an event that has not happened
 BELOW_START = "below the log start"  # an exemption
 
-Value: TypeAlias = bytes | str  # identifies a message
-Replica: TypeAlias = int | str
-State: TypeAlias = str | int | None  # of a register
+type Value = bytes | str  # identifies a message
+type Replica = int | str
+type State = str | int | None  # of a register
 
 
 class Violation(NamedTuple):

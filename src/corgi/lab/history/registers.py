@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from corgi.lab.history.model import FAILED, OK, REFUSED, Call, State
 
@@ -20,7 +20,7 @@ CONFIGURATIONS_MAX = 200_000  # at one time for one register: about 100 MB
 STEPS_MAX = 1_000_000  # in total for one register: about 5 s
 UNDECIDED = "too many possible orders: too many operations were concurrent or had unknown outcomes"
 
-Doubt: TypeAlias = tuple[str, State, State]  # action, old, new of an operation whose outcome is unknown
+type Doubt = tuple[str, State, State]  # action, old, new of an operation whose outcome is unknown
 
 
 class Configuration(NamedTuple):

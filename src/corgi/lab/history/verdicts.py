@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.lab.history.checks import CHECKS
 from corgi.lab.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, OK, History, Violation
 from corgi.lab.history.registers import UNDECIDED, verify_registers
 
-Status: TypeAlias = Literal["clean", "broken", "undecided", "idle", "skipped"]
+type Status = Literal["clean", "broken", "undecided", "idle", "skipped"]
 KEPT = 10  # violations kept for each check
 COUNTED_MAX = 1_000_000  # counting stops here
 

@@ -16,18 +16,16 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from typing import Any, TypeVar, TypeVarTuple, override
+from typing import Any, override
 
 from corgi.lab.sim.world import World
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 TURN_S = 0.000_02
 NOT_ARMED = float("inf")
 WIND_UP_TURNS = 20_000
 
 
-class SimTask(asyncio.Task[T]):
+class SimTask[T](asyncio.Task[T]):
     """A task whose hash is its number."""
 
     def __init__(self, number: int, coro: Coroutine[Any, Any, T], **options: Any) -> None:
@@ -108,7 +106,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return self._world.now + self._beyond_s
 
     @override
-    def call_soon(
+    def call_soon[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
@@ -119,13 +117,13 @@ class SimLoop(asyncio.BaseEventLoop):
     call_soon_threadsafe = call_soon  # a simulated machine has one thread
 
     @override
-    def call_later(
+    def call_later[*Ts](
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     @override
-    def call_at(
+    def call_at[*Ts](
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
@@ -139,7 +137,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return asyncio.Future(loop=self)
 
     @override
-    def create_task(
+    def create_task[T](
         self,
         coro: Coroutine[Any, Any, T],
         *,

@@ -13,7 +13,6 @@ import struct
 from asyncio import sleep
 from dataclasses import dataclass, field
 from math import inf
-from typing import TypeVar
 
 from corgi.base.auth.credentials import Derivation
 from corgi.base.auth.scram_client import ScramClient
@@ -30,7 +29,6 @@ from corgi.mirror.kafka.messages import APIS, decode_response
 from corgi.mirror.pace import monotonic
 from corgi.wire.tls.contexts import dialling_context
 
-B = TypeVar("B", bound=Body)
 OAUTHBEARER = "OAUTHBEARER"
 CONNECT_S = 5.0
 REQUEST_S = 30.0  # without a byte of the response
@@ -81,7 +79,7 @@ class Connection:
         self._correlation = 0
         self._lock = asyncio.Lock()
 
-    async def ask(self, request: Body, kind: type[B], *, highest: int = 1 << 15) -> B:
+    async def ask[B: Body](self, request: Body, kind: type[B], *, highest: int = 1 << 15) -> B:
         """Send a request in the newest common version up to ``highest``, and return the response.
 
         Raises CorgiError "mirror-source-failed", "authentication-failed", "tls-failed" or "unsupported-version".
@@ -113,7 +111,7 @@ class Connection:
             self._streams[1].transport.abort()
             self._streams = None
 
-    async def _reusing(self, request: Body, kind: type[B], highest: int) -> B | None:
+    async def _reusing[B: Body](self, request: Body, kind: type[B], highest: int) -> B | None:
         """Send a request on the open connection. Return None if it needs a new one, as after an idle timeout."""
         if self._streams is None:
             return None
@@ -201,7 +199,7 @@ class Connection:
         self._renew_at = began + RENEW_AFTER * response.lifetime_ms / 1000 if response.lifetime_ms > 0 else inf
         return response.token
 
-    async def _exchange(self, request: Body, kind: type[B], highest: int = 1 << 15) -> B:
+    async def _exchange[B: Body](self, request: Body, kind: type[B], highest: int = 1 << 15) -> B:
         if self._streams is None:  # closed during a login, because the broker left the cluster
             raise ConnectionResetError
         reader, writer = self._streams

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
@@ -35,7 +34,6 @@ from corgi.mirror.kafka.translation import translate_acls, translate_settings
 from corgi.mirror.source import NO_LEADER, Acl, Bounds, Fetched, Groups, Leader, Place, Position, Settings, SourceTopic
 from corgi.wire.messages import TopicInfo
 
-T = TypeVar("T")
 TOPICS_PER_REQUEST = 200
 _TOPIC_RESOURCE = 2
 _EARLIEST, _LATEST = -2, -1
@@ -279,7 +277,7 @@ def _by_topic(positions: Iterable[Position]) -> list[tuple[SourceTopic, list[Pos
     return [(some[0].topic, some) for some in _grouped(positions, lambda one: one.topic.name).values()]
 
 
-def _grouped(positions: Iterable[Position], key: Callable[[Position], T]) -> dict[T, list[Position]]:
+def _grouped[T](positions: Iterable[Position], key: Callable[[Position], T]) -> dict[T, list[Position]]:
     found: dict[T, list[Position]] = {}
     for one in positions:
         found.setdefault(key(one), []).append(one)

@@ -13,7 +13,7 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from corgi.base.batches.objects import Listed, Span
 from corgi.base.errors import CorgiError
@@ -41,8 +41,6 @@ _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 _TRANSIENT_CODES = ("RequestTimeout", "BadDigest")  # with the status 400: the upload was slow, or damaged on its way
 _UNSUPPORTED_STATUSES = (400, 405, 501)
 _CONFLICT_STATUSES = (404, 409, 412)  # of a conditional write
-
-_T = TypeVar("_T")
 
 
 class Patience(NamedTuple):
@@ -220,7 +218,7 @@ class BucketStore:
             self._clients[timeout_s, stall_s] = self._bucket.connect(timeout_s, stall_s)
         return self._clients[timeout_s, stall_s]
 
-    def _request(self, send: Callable[[], _T]) -> _T:
+    def _request[T](self, send: Callable[[], T]) -> T:
         """Call obstore, and retry a transient failure with a backoff. Raises _RequestError."""
         backoff = Backoff(FIRST_BACKOFF_S, BACKOFF_S_MAX, random.random)
         first_failure = None

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
 
-T = TypeVar("T")
 ASK_S = 10.0
 POLL_MIN_S, POLL_MAX_S = 0.25, 5.0  # each poll is a login in the nodes' logs, and a wait can last for hours
 
@@ -25,7 +23,7 @@ def poll_delays() -> Iterator[float]:
         delay_s = min(1.25 * delay_s, POLL_MAX_S)
 
 
-async def ask_any(connect: Connect, addresses: Iterable[str], query: Callable[[Corgi], Awaitable[T]]) -> T:
+async def ask_any[T](connect: Connect, addresses: Iterable[str], query: Callable[[Corgi], Awaitable[T]]) -> T:
     """Run ``query`` through one address after another, until it succeeds.
 
     Each address gets its own client, because a pod that has not joined yet accepts connections too. Raises the most

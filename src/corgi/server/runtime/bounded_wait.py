@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 WAIT_S = 1.0  # a disk that is merely slow must not reach this
-
-T = TypeVar("T")
 
 
 class BoundedWait:
@@ -18,7 +16,7 @@ class BoundedWait:
         self._thread = ThreadPoolExecutor(1, name)
         self._latest: Future[Any] | None = None
 
-    def call(self, operation: Callable[[], T]) -> T:
+    def call[T](self, operation: Callable[[], T]) -> T:
         """Return or raise the outcome of ``operation``.
 
         Raises:

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
@@ -26,8 +25,6 @@ from corgi.server.runtime.segments import NO_SPACE, write_fully
 from corgi.server.runtime.store import DeliverLocal
 
 OPEN_FILES_MAX = 64
-
-T = TypeVar("T")
 
 
 class DerivedFolder:
@@ -91,7 +88,7 @@ class DerivedFolder:
         while self._open:
             os.close(self._open.popitem()[1])
 
-    def _run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
+    def _run[T](self, work: Callable[[], T], done: Callable[[T], None]) -> None:
         def finished(future: asyncio.Future[T]) -> None:
             if not self._closed:
                 self._own(lambda: done(future.result()))

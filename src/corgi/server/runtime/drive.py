@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import ParamSpec
 
 from corgi.base.auth.security import OPEN, Security
 from corgi.base.errors import BY_CODE, CorgiError, InvariantError
@@ -66,7 +65,6 @@ PLAINTEXT_HOSTS_MAX = 10  # in the reply to DescribeTls
 STOP_S = 3.5  # time limit of a graceful shutdown
 
 logger = logging.getLogger("corgi.node")
-P = ParamSpec("P")
 
 
 @dataclass(frozen=True, slots=True)
@@ -598,14 +596,14 @@ class Driver:
 
     # -- the event loop iteration ---------------------------------------------------------------------------------
 
-    def _deliver(self, callback: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
+    def _deliver[**P](self, callback: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
         """Deliver an external event to the node. Raises the CorgiError with which the node rejects it."""
         if self.failure is not None or not self._started:
             return
         self._turn.wake()  # first, so that the flush precedes the callbacks this causes and the log writes once
         self._report(callback, *arguments, **named)
 
-    def _report(self, callback: Callable[P, bool | None], *arguments: P.args, **named: P.kwargs) -> None:
+    def _report[**P](self, callback: Callable[P, bool | None], *arguments: P.args, **named: P.kwargs) -> None:
         """Like ``_deliver``, but flush the node only if the callback returns True."""
         if self.failure is not None or not self._started:
             return
@@ -620,7 +618,7 @@ class Driver:
         except Exception as error:  # noqa: BLE001 - any internal error stops the node
             self._fail(fault_of(error))
 
-    def _own(self, call: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
+    def _own[**P](self, call: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
         """Like ``_deliver``, for an event of local origin: any error stops the node."""
         try:
             self._deliver(call, *arguments, **named)

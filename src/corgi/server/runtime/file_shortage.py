@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from corgi.server.runtime.client_limit import FILES_RETRY_S, NO_FILES
 
-T = TypeVar("T")
 
-
-def despite_shortage(
+def despite_shortage[T](
     operation: Callable[[], T], given_up: Callable[[], bool], close_files: Callable[[], None] = lambda: None
 ) -> T:
     """Repeat ``operation`` for as long as it finds no free descriptor, unless ``given_up``. Raises its other errors.

@@ -11,7 +11,6 @@ import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import SpoolName, Stored
@@ -26,7 +25,6 @@ from corgi.server.runtime.store import DeliverLocal
 KEPT = ".damaged"  # suffix of a file that was set aside
 
 logger = logging.getLogger("corgi.node")
-T = TypeVar("T")
 
 
 class _PartialWriteError(OSError):
@@ -71,7 +69,7 @@ class SpoolFolder:
             if left := sum(self.sizes().values()):
                 logger.warning("%d bytes of spooled messages exist only in %s: do not delete it", left, self._folder)
 
-    def _run(self, work: Callable[[], T], done: Callable[[T | CorgiError], None]) -> None:
+    def _run[T](self, work: Callable[[], T], done: Callable[[T | CorgiError], None]) -> None:
         def attempt() -> T | CorgiError:
             try:
                 return work()

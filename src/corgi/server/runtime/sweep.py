@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
-T = TypeVar("T")
 ITEMS_PER_ITERATION = 64
 
 
-def sweep(items: Sequence[T], visit: Callable[[T], None], start: int = 0) -> None:
+def sweep[T](items: Sequence[T], visit: Callable[[T], None], start: int = 0) -> None:
     """Visit the first items now, and the others later. ``visit`` must tolerate a connection that has closed since."""
     end = start + ITEMS_PER_ITERATION
     if end < len(items):

@@ -6,17 +6,16 @@ import ssl
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 from corgi.base.errors import CorgiError
 
-T = TypeVar("T")
 FILE_BYTES_MAX = 4 * 1024 * 1024  # several times the size of an operating system's CA bundle
 REST_FACTOR = 100  # a failed attempt that took t seconds is not repeated for 100t, unless a file changes
 REST_MAX_S = 5.0
 
 
-class Reloading(Generic[T]):
+class Reloading[T]:
     """A value that ``build`` derives from files. ``error`` says why the files' current contents were rejected.
 
     ``check`` receives a new value and the current one, and raises CorgiError to keep the current one. Rejected files

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -40,7 +40,6 @@ from corgi.core.state.commands import guard_producer_at
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.queues.settled import Settled
 
-T = TypeVar("T")
 ROUND_WEIGHT = 2_000  # records of a round, which a single change may exceed
 RECORD_BYTES = 1024  # a value weighs as much as one record for each of these
 WAITING_WEIGHT_MAX = 200_000
@@ -167,7 +166,7 @@ class Journals:
         tried = self.settled().tries.get(offset)
         return tried is not None and tried.postponed and tried.not_before_ms > self._host.elapsed_ms(self.part.group)
 
-    def change(self, tokens: Collection[bytes], edit: Callable[[Round], T], weight: int = 0) -> Future[T]:
+    def change[T](self, tokens: Collection[bytes], edit: Callable[[Round], T], weight: int = 0) -> Future[T]:
         """Call ``edit`` in a round that has these tokens' heads. The future has its value once the round is stored.
 
         ``weight`` is the number of records that it adds besides the heads.

@@ -15,7 +15,6 @@ cannot be decoded counts as absent.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -29,7 +28,6 @@ BUCKETS = 1024
 BUCKET_RUN = 32  # consecutive offsets share a bucket, so that a batch of jobs rewrites few
 CURSORS_KEY = b"cursors"
 NOTICE_PREFIX = b"notice/"
-T = TypeVar("T")
 
 
 class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -168,7 +166,7 @@ CURSORS = msgspec.msgpack.Decoder(Cursors)
 encode = msgspec.msgpack.Encoder().encode
 
 
-def decoded(decoder: msgspec.msgpack.Decoder[T], value: bytes | None) -> T | None:
+def decoded[T](decoder: msgspec.msgpack.Decoder[T], value: bytes | None) -> T | None:
     return decode_or_none(decoder.decode, value) if value else None
 
 

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from corgi.base.ids import DELAY
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
 from corgi.core.state.partitions.index import PartitionLog
 
-K = TypeVar("K")
-Waiters = dict[K, dict[Future[None], None]]
+type Waiters[K] = dict[K, dict[Future[None], None]]
 TimerVersion = tuple[bytes, int]  # a timer's key, and its offset in `__delay`, which a replacement changes
 
 TIMER_CHECK_S = 0.000_05  # the pause for each timer that was checked, which bounds these checks to a few % of a core
@@ -98,7 +96,7 @@ def has_ended(group: PaxosGroup, version: TimerVersion) -> bool:
 
 
 @contextmanager
-def _registered(waiters: Waiters[K], keys: Iterable[K], changed: Future[None]) -> Iterator[None]:
+def _registered[K](waiters: Waiters[K], keys: Iterable[K], changed: Future[None]) -> Iterator[None]:
     distinct = dict.fromkeys(keys)
     for key in distinct:
         waiters.setdefault(key, {})[changed] = None

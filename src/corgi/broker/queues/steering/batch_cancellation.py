@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from itertools import chain, islice, starmap
-from typing import TypeVar
 
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
@@ -37,7 +36,6 @@ from corgi.broker.service.service import Service
 from corgi.core.delivery.ports import ReadValue
 from corgi.wire.batch_cancel_messages import CancelBatchJobs, CancelBatchJobsReply, ReadBatch, ReadBatchReply
 
-T = TypeVar("T")
 Tokens = dict[Offset, bytes]
 
 STEP_JOBS = 500
@@ -126,7 +124,7 @@ def _token_of(job: RecordFields) -> bytes | None:
     return job_results.token_of(headers)
 
 
-def _in_steps(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def _in_steps[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     remaining = iter(items)
     while step := list(islice(remaining, size)):
         yield step

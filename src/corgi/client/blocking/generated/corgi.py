@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.corgi``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, Unpack

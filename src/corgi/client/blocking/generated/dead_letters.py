@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.dead_letters``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.client.admin.dead_letters import Backlog, DeadLetter, Resolution, Selection

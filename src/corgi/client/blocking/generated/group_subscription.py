@@ -1,18 +1,15 @@
 """Generated from ``corgi.client.consume.group_subscription``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Generic
 
 from corgi.client.arguments import Time
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.client.consume.group_subscription import GroupStatistics, V
+from corgi.client.consume.group_subscription import GroupStatistics
 from corgi.client.consume.group_subscription import GroupSubscription as AsyncGroupSubscription
 
 
-class GroupSubscriptionForwarders(Generic[V]):
+class GroupSubscriptionForwarders[V]:
     """The generated part of the synchronous `GroupSubscription`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncGroupSubscription[V]) -> None:

@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.groups``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Iterable
 

@@ -1,20 +1,16 @@
 """Generated from ``corgi.client.results.batches``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Generic
 
 from corgi.client.arguments import Duration
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.results.batch_format import BatchResult
 from corgi.client.results.batches import JobBatch as AsyncJobBatch
-from corgi.client.results.batches import R
 from corgi.client.results.job import JobFailed, JobStatus
 
 
-class JobBatch(Generic[R]):
+class JobBatch[R]:
     """The synchronous form of `JobBatch`."""
 
     def __init__(self, thread: LoopThread, batch: AsyncJobBatch[R]) -> None:

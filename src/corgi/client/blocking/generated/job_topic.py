@@ -1,9 +1,7 @@
 """Generated from ``corgi.client.typed_jobs``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Generic, Unpack
+from typing import Unpack
 
 from corgi.client.arguments import Duration
 from corgi.client.blocking import limits
@@ -14,10 +12,9 @@ from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
 from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.typed_jobs import JobTopic as AsyncJobTopic
-from corgi.client.typed_jobs import R, V
 
 
-class JobTopicForwarders(Generic[V, R]):
+class JobTopicForwarders[V, R]:
     """The generated part of the synchronous `JobTopic`."""
 
     def __init__(self, thread: LoopThread, topic: AsyncJobTopic[V, R]) -> None:

@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.jobs``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from corgi.client.admin.finished_jobs import FinishedJob, FinishedState
 from corgi.client.admin.jobs import AnyState, Cancellation, Job, WaitingState
 from corgi.client.admin.jobs import Jobs as AsyncJobs

@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.nodes``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.client.admin.nodes import INVITE_S, ClusterNode, Plan

@@ -1,16 +1,11 @@
 """Generated from ``corgi.client.consume.queue_reader``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
-from typing import Generic
-
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.queue_reader import QueueReader as AsyncQueueReader
-from corgi.client.consume.queue_reader import V
 
 
-class QueueReaderForwarders(Generic[V]):
+class QueueReaderForwarders[V]:
     """The generated part of the synchronous `QueueReader`."""
 
     def __init__(self, thread: LoopThread, reader: AsyncQueueReader[V]) -> None:

@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.queues``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Unpack
 

@@ -1,17 +1,13 @@
 """Generated from ``corgi.client.consume.receiver``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Generic
 
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.receiver import Receiver as AsyncReceiver
-from corgi.client.consume.receiver import V
 
 
-class ReceiverForwarders(Generic[V]):
+class ReceiverForwarders[V]:
     """The generated part of the synchronous `Receiver`."""
 
     def __init__(self, thread: LoopThread, receiver: AsyncReceiver[V]) -> None:

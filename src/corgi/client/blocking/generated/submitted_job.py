@@ -1,18 +1,15 @@
 """Generated from ``corgi.client.results.job``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Generic
 
 from corgi.client.arguments import Duration
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.client.results.job import JobStatus, R
+from corgi.client.results.job import JobStatus
 from corgi.client.results.job import SubmittedJob as AsyncSubmittedJob
 
 
-class SubmittedJob(Generic[R]):
+class SubmittedJob[R]:
     """The synchronous form of `SubmittedJob`."""
 
     def __init__(self, thread: LoopThread, job: AsyncSubmittedJob[R]) -> None:

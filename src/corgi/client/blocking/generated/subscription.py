@@ -1,16 +1,12 @@
 """Generated from ``corgi.client.consume.subscription``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
-from typing import Generic
-
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.subscription import Subscription as AsyncSubscription
-from corgi.client.consume.subscription import SubscriptionStatistics, V
+from corgi.client.consume.subscription import SubscriptionStatistics
 
 
-class SubscriptionForwarders(Generic[V]):
+class SubscriptionForwarders[V]:
     """The generated part of the synchronous `Subscription`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncSubscription[V]) -> None:

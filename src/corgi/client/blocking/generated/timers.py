@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.publish.timers``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.publish.timers import Timers as AsyncTimers
 

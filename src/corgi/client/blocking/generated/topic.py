@@ -1,9 +1,7 @@
 """Generated from ``corgi.client.typed``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Iterable, Iterator
-from typing import Generic, Unpack
+from typing import Unpack
 
 from corgi.client.arguments import Acks, Duration, Headers, Read, Time
 from corgi.client.blocking import limits
@@ -19,11 +17,10 @@ from corgi.client.messages import Message
 from corgi.client.publish.job_options import Expiry
 from corgi.client.publish.publishing import Key
 from corgi.client.publish.receipts import Outcomes
-from corgi.client.typed import R, V
 from corgi.client.typed import Topic as AsyncTopic
 
 
-class TopicForwarders(Generic[V]):
+class TopicForwarders[V]:
     """The generated part of the synchronous `Topic`."""
 
     def __init__(self, thread: LoopThread, topic: AsyncTopic[V]) -> None:
@@ -96,7 +93,7 @@ class TopicForwarders(Generic[V]):
         """Like `Corgi.replay`. An invalid value raises `codec` during iteration."""
         return self._thread.iterate(self._topic.replay(start, end, partitions=partitions, read=read), 500)
 
-    def returning(self, type_: type[R] | Codec[R], *, format: Format = "json") -> JobTopic[V, R]:
+    def returning[R](self, type_: type[R] | Codec[R], *, format: Format = "json") -> JobTopic[V, R]:
         """Return a view of this topic that submits and runs jobs with typed results.
 
         Args:

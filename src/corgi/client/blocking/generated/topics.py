@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.topics``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Unpack
 

@@ -1,7 +1,5 @@
 """Generated from ``corgi.client.admin.users``. Do not edit; run ``make docs ARGS=--write``."""
 
-from __future__ import annotations
-
 import builtins
 from typing import Unpack
 

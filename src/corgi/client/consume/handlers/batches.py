@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Container, Hashable, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar, override
+from typing import Any, Final, NamedTuple, override
 
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
@@ -33,9 +33,8 @@ from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
 SHORT_BATCHES_MAX = 100  # that a backlog of few lanes causes before the remedy is logged
-V = TypeVar("V")
-BatchHandler = Callable[[list[Delivered[V]]], object]
-BlockingBatchHandler = Callable[[list[BlockingDelivered[V]]], object]
+type BatchHandler[V] = Callable[[list[Delivered[V]]], object]
+type BlockingBatchHandler[V] = Callable[[list[BlockingDelivered[V]]], object]
 _SKIPPED: Final = "skipped"  # the verdict of a message that was not handled, because an earlier one of its lane failed
 
 

@@ -25,7 +25,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.trace_records import FailedAttempt
@@ -66,7 +66,6 @@ QUEUED_BYTES_MAX = 16 * MIB
 CLOSE_S = 5.0  # to learn the outcome of a transaction at shutdown
 IDLE_CHECK_S = 10.0  # between rounds over the idle partitions
 IDLE_CHECK_GAP_S = 0.05  # between the partitions of a round
-R = TypeVar("R")
 
 
 class _Backlog:
@@ -443,7 +442,7 @@ class DatabaseSource:
         cursor = reply.cursors[0]
         return (cursor.owner_epoch, cursor.member) == (unit.owner_epoch, self._member.membership.member)
 
-    async def _until_answered(self, unit: AssignedUnit, request: Callable[[], Awaitable[R]]) -> R:
+    async def _until_answered[R](self, unit: AssignedUnit, request: Callable[[], Awaitable[R]]) -> R:
         """Repeat a request for as long as the database or the cluster has transient errors."""
         failures = 0
         while True:

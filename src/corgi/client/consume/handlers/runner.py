@@ -22,7 +22,7 @@ from contextlib import nullcontext
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy, location
@@ -49,9 +49,8 @@ from corgi.client.messages import Message
 from corgi.client.trace_context import current_trace, follow, handled_from
 from corgi.client.transport.shell import Shell
 
-V = TypeVar("V")
-Handler = Callable[[Delivered[V]], object] | Callable[[Delivered[V], Results], object]
-BlockingHandler = Callable[[BlockingDelivered[V]], object] | Callable[[BlockingDelivered[V], Results], object]
+type Handler[V] = Callable[[Delivered[V]], object] | Callable[[Delivered[V], Results], object]
+type BlockingHandler[V] = Callable[[BlockingDelivered[V]], object] | Callable[[BlockingDelivered[V], Results], object]
 Decode = Callable[[Message[bytes]], Message[Any]]
 
 CANCEL_AGAIN_S = 1.0  # at shutdown, for handlers that keep running after a cancellation

@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from queue import SimpleQueue
-from typing import Any, ClassVar, ParamSpec, TypeVar, override
+from typing import Any, ClassVar, override
 
 from corgi.client.hosts.django_connections import as_request
 
@@ -27,8 +27,6 @@ THREADS_MAX = 512  # handlers that run at once
 SPARE_THREADS = 256  # abandoned threads that do not reduce the concurrency
 LENT_MAX = 1_000  # attempts of one run that wait in memory, and do not reduce it either
 REST_S = 0.01  # how long a thread waits for further jobs before it returns to its pool
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 class ExitRequest(BaseException):
@@ -48,7 +46,7 @@ def ends_run(error: BaseException) -> bool:
     return isinstance(error, SystemExit | KeyboardInterrupt | ExitRequest)
 
 
-def future_safe(function: Callable[P, T]) -> Callable[P, T]:
+def future_safe[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap an application's function so that an asyncio future can carry every exception that it raises."""
 
     @wraps(function)
@@ -83,7 +81,7 @@ class HandlerPool(ThreadPoolExecutor):
     """An executor for an application's code."""
 
     @override
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         return super().submit(as_request(function), *args, **kwargs)
 
 
@@ -106,7 +104,7 @@ class DaemonPool(ThreadPoolExecutor):
         self._waiting: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
     @override
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         start_greenlet = DaemonPool.start_greenlet
         if start_greenlet is None and self._started <= len(self._calls) and self._started < self._size:
             threading.Thread(target=self._serve, name=f"{self._name}_{self._started}", daemon=True).start()

@@ -6,14 +6,11 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from corgi.base.errors import CorgiError
 
-T = TypeVar("T")
 
-
-class Inbox(Generic[T]):
+class Inbox[T]:
     """A thread-safe queue that ends with an error.
 
     Invariant: the descriptor is readable exactly while items can be taken or the inbox has ended.

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, 
 from functools import partial
 from itertools import groupby, repeat
 from operator import attrgetter
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
@@ -42,7 +42,6 @@ logger = logging.getLogger("corgi.client")
 READER_CREDIT = 2_000  # for the reader of a single queue
 CLOSE_S = 5.0
 STOP_S = 1.0  # for the leaders' replies; without them they return the messages a few seconds later
-T = TypeVar("T")
 COMMIT_RETRY_S = 0.1
 
 _attempt_of = attrgetter("attempt")
@@ -466,7 +465,7 @@ class QueueSource:
         self.ack(message)
         self._listener.notify()
 
-    async def _while_leased(self, message: Delivered[Any], store: Callable[[], Awaitable[T]]) -> T | None:
+    async def _while_leased[T](self, message: Delivered[Any], store: Callable[[], Awaitable[T]]) -> T | None:
         """Repeat a write until it succeeds. Return None if the message's lease ends first."""
         partition: QueuePartition = message.held
         while partition.has(message):

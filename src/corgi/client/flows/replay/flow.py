@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
 from math import inf
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -35,7 +35,6 @@ from corgi.client.flows.replay.turns import Turns, Wait
 from corgi.client.flows.requests import step_name
 from corgi.client.values.supplements import supplemented
 
-T = TypeVar("T")
 Seal = Callable[[], Awaitable[None]]
 ENTRIES_PER_UPDATE = 100
 NOTE_AFTER_S = 0.02  # most cancellations are gone past by then, or have failed the attempt
@@ -539,12 +538,12 @@ class Flow:
             self.updates.keep(self.journal)
 
 
-def decoded(decode: Callable[[bytes], T], entry: Entry) -> T:
+def decoded[T](decode: Callable[[bytes], T], entry: Entry) -> T:
     """Return the value in an entry. Raises CorgiError."""
     return decode(supplemented(entry.value or b"", entry.supplement))
 
 
-def stored_value(decode: Callable[[bytes], T], entry: Entry, name: str) -> T:
+def stored_value[T](decode: Callable[[bytes], T], entry: Entry, name: str) -> T:
     """Like ``decoded``, for a value that the function may have had before."""
     try:
         return decoded(decode, entry)

@@ -6,7 +6,6 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Mapping
 from functools import cache
-from typing import TypeVar
 
 from corgi.base.jobs.flows import EntryKind
 from corgi.client.consume.retry_policy import Waiting
@@ -15,10 +14,8 @@ from corgi.client.flows.replay.flow import Flow, stored_value
 from corgi.client.flows.replay.tries import NO_OPTIONS, step
 from corgi.client.value_types import ValueType
 
-T = TypeVar("T")
 
-
-async def race(flow: Flow | None, name: str, branches: Mapping[str, Awaitable[T]]) -> tuple[str, T]:
+async def race[T](flow: Flow | None, name: str, branches: Mapping[str, Awaitable[T]]) -> tuple[str, T]:
     """The journal's order decides between operations, and the stored winner also between work outside them."""
     if not branches or not all(map(inspect.isawaitable, branches.values())):
         hint = 'pass each as a keyword argument, such as deadline=job.sleep("deadline", "1d")'

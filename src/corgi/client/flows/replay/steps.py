@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from corgi.base.jobs.flows import EntryKind
 from corgi.client.consume.handlers.attempt import Attempt
@@ -22,8 +22,6 @@ from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.threads import Caller, Threads
 from corgi.client.flows.replay.waits import Mailbox
 from corgi.client.messages import Message
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -75,17 +73,17 @@ class Steps:
         await flow.load()
         return argument_in(flow.journal)
 
-    def as_root(self, function: Awaitable[T]) -> Awaitable[T]:
+    def as_root[T](self, function: Awaitable[T]) -> Awaitable[T]:
         """Return the call of a coroutine function as the first branch."""
         watch_tasks(self.loop)
         coroutine = function if isinstance(function, Coroutine) else _awaited(function)
         return Watched(self.branches.root, coroutine)
 
-    def perform(self, operation: Coroutine[Any, Any, T], caller: Caller) -> T:
+    def perform[T](self, operation: Coroutine[Any, Any, T], caller: Caller) -> T:
         """Run an operation on the event loop, for the calling thread."""
         return self.threads.perform(operation, caller, self._met_foreign_thread)
 
-    def run_in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
+    def run_in_thread[T](self, work: Callable[[], T]) -> Awaitable[T]:
         self._in_threads.add(call := self._worker.step_threads.submit(work))
         call.add_done_callback(self._in_threads.discard)
         return asyncio.wrap_future(call)
@@ -184,5 +182,5 @@ def _follows_interruption(flow: Flow, error: BaseException) -> bool:
     return all(isinstance(one, asyncio.CancelledError | Interrupted) for one in leaves(error))
 
 
-async def _awaited(awaitable: Awaitable[T]) -> T:
+async def _awaited[T](awaitable: Awaitable[T]) -> T:
     return await awaitable

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from corgi.client.consume.handlers.supervision import handler_pool
 from corgi.client.consume.handlers.threads import future_safe
@@ -17,7 +17,6 @@ from corgi.client.flows.replay.errors import Interrupted, StepError
 from corgi.client.flows.replay.shapes import Work, work_of_thread
 from corgi.client.hosts.contexts import with_locale
 
-T = TypeVar("T")
 FAILED_CHECK_S = 0.02  # between two checks of the threads beside one that has failed
 _running: set[asyncio.Task[Any]] = set()  # an event loop refers to its tasks only weakly
 
@@ -81,7 +80,7 @@ class Threads:
         """Make the calling thread this branch."""
         self._known[threading.current_thread()] = branch
 
-    def perform(self, operation: Coroutine[Any, Any, T], caller: Caller, met_foreign: Callable[[], None]) -> T:
+    def perform[T](self, operation: Coroutine[Any, Any, T], caller: Caller, met_foreign: Callable[[], None]) -> T:
         """Run an operation on the event loop for the calling thread, after ``met_foreign`` if that is unknown."""
         if asyncio._get_running_loop() is self._loop:
             operation.close()
@@ -122,7 +121,7 @@ class Threads:
         value: T = caller.serve()
         return value
 
-    async def gather(self, works: Sequence[Callable[[], T]]) -> list[T]:
+    async def gather[T](self, works: Sequence[Callable[[], T]]) -> list[T]:
         """Run each function as a branch in its own thread.
 
         Threads have no order. So after an error the others run until they end or wait, and positions decide the error.

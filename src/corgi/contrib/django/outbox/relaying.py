@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections
 
@@ -20,8 +20,6 @@ from corgi.contrib.django.outbox.enqueuing import Outbox
 from corgi.contrib.django.outbox.search_path import unpooled
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import Row
-
-T = TypeVar("T")
 
 
 class RelayThread:
@@ -77,7 +75,7 @@ class RelayThread:
         await asyncio.gather(self._task, return_exceptions=True)
         self._queries.put_nowait(None)
 
-    async def _query(self, query: Callable[[], T]) -> T:
+    async def _query[T](self, query: Callable[[], T]) -> T:
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._queries.put_nowait((query, result))
         return await result

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -22,7 +22,6 @@ from corgi.core.state.packed_table import BucketRun
 
 ITEMS_PER_SECTION = 128
 
-T = TypeVar("T")
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -70,7 +69,7 @@ class CapturedTimers(NamedTuple):
         yield from (_encode(TimerSection(expired=some)) for some in _chunks(history.expired))
 
 
-def _chunks(items: Iterable[T]) -> Iterator[list[T]]:
+def _chunks[T](items: Iterable[T]) -> Iterator[list[T]]:
     iterator = iter(items)
     while chunk := list(islice(iterator, ITEMS_PER_SECTION)):
         yield chunk

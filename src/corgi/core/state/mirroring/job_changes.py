@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from corgi.base.ids import TopicId
 from corgi.base.jobs.origin_headers import timer_name
@@ -38,8 +38,7 @@ from corgi.core.state.queues.ending_ranges import EndingRanges
 from corgi.core.state.queues.retry_table import Try, is_member
 from corgi.core.state.queues.settled import FULL, PIECE, PIECE_BITS, Settled, ranges_of
 
-Place: TypeAlias = tuple[TopicId, int]
-T = TypeVar("T")
+type Place = tuple[TopicId, int]
 _NO_OFFSETS = OFFSET_MAX - 1, OFFSET_MAX, b""  # the range of a ``Progress`` that settles and reopens nothing
 
 
@@ -213,7 +212,7 @@ def _retries(group: str, cleared: tuple[Range, ...], entries: Iterable[tuple[int
     return Retries(group, cleared, b"".join(rows), tuple(postponements), tuple(lease_flags))
 
 
-def _parts(values: Iterator[T]) -> Iterator[list[T]]:
+def _parts[T](values: Iterator[T]) -> Iterator[list[T]]:
     while part := list(islice(values, ROWS_MAX)):
         yield part
 

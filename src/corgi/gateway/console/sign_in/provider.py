@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, override
+from typing import Any, NamedTuple, override
 from urllib.parse import quote, urlencode
 
 from corgi._internal import Pause, oauth, provider_timeout_s, request_json
@@ -25,7 +25,6 @@ from corgi.gateway.console.sign_in.id_tokens import check_id_token
 from corgi.gateway.console.visit import Fields
 from corgi.gateway.options import SignInOptions
 
-T = TypeVar("T")
 THREADS = 8
 CALLS_MAX = 200  # that run or wait for a thread
 REQUESTS_PER_CALL = 3  # a sign-in needs the discovery document, the tokens and the keys
@@ -131,7 +130,7 @@ class ProviderClient:
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         if self._calls >= CALLS_MAX:
             raise CorgiError("overloaded", "too many requests wait for the identity provider", hint=_OUTAGE_HINT)
         self._calls += 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from corgi.base.batches.batch import PREFIX_BYTES
 from corgi.base.batches.objects import is_object
@@ -21,7 +21,7 @@ NAME = "chunk-changed"
 MERGING = frozenset({CommandKind.CHUNKED, CommandKind.OFFLOADED})
 REWRITING = frozenset({CommandKind.COMPACTED, CommandKind.RECLAIM})
 
-Apply: TypeAlias = "Callable[[Slot, Buffer], list[Outcome]]"
+type Apply = Callable[[Slot, Buffer], list[Outcome]]
 
 
 class Chunks:

@@ -6,7 +6,6 @@ A restart must find every synced record, unless a recovery superseded it, a snap
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -27,7 +26,6 @@ _PROMISING = (_PROMISE, _ACCEPT, _STATE)
 _CHOSEN_VALUES = (RecordKind.LEARNED, RecordKind.STORE)
 _CHOSEN_SLOTS = (_STATE, RecordKind.LEARNED)
 
-N = TypeVar("N", Slot, Ballot)
 _decode_node_record = msgspec.msgpack.Decoder(NodeRecord).decode
 
 
@@ -320,7 +318,7 @@ class Ledger:
                     self.findings.violate("early-answer", text, Focus(process.id))
 
 
-def _raise_to(highest: dict[GroupId, N], group: GroupId, value: N) -> N:
+def _raise_to[N: (Slot, Ballot)](highest: dict[GroupId, N], group: GroupId, value: N) -> N:
     """Raise the group's entry to at least ``value``, and return the entry."""
     known = highest.setdefault(group, value)
     if known >= value:

@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable
 from struct import Struct
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
@@ -37,8 +37,8 @@ REWRITE_TARGET = Struct(">II")  # the topic and the partition, with which both c
 COPYING = (CommandKind.MIRRORED, CommandKind.COPIED_JOBS)
 BEGINNING = Offset(0)
 
-PartitionKey: TypeAlias = tuple[TopicId, int]
-Apply: TypeAlias = "Callable[[Slot, Buffer], list[Outcome]]"
+type PartitionKey = tuple[TopicId, int]
+type Apply = Callable[[Slot, Buffer], list[Outcome]]
 
 
 class _Move(NamedTuple):

@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.origin_headers import SCHEDULED_AT
@@ -24,7 +23,6 @@ PUBLISHERS = 2
 PREFETCH = 3  # the credits of two partitions add up to more
 RETRY_S = 0.2
 WINDOW_S = 30 * 86_400
-T = TypeVar("T")
 
 
 class OnceTopic:

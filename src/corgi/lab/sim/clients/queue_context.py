@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -30,7 +29,6 @@ SHARE_GROUP = "shares"
 KEYS = 40
 ATTEMPTS = 3
 RETRY_S = 0.2
-T = TypeVar("T")
 
 
 class QueueContext:
@@ -125,7 +123,7 @@ class QueueContext:
         return [process for node in cluster.members if (process := cluster.process_of(node)) is not None]
 
 
-async def repeat(call: Callable[[], Awaitable[T]]) -> T:
+async def repeat[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call until it succeeds. Its topic may be created meanwhile."""
     while True:
         try:

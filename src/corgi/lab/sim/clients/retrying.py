@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 
-T = TypeVar("T")
 RETRY_S = 0.1
 
 
@@ -17,7 +15,7 @@ def is_transient(error: CorgiError) -> bool:
     return error.retryable or error.code in ("outcome-unknown", "unsupported-version")
 
 
-async def until_done(call: Callable[[], Awaitable[T]]) -> T:
+async def until_done[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat an idempotent call until it succeeds or fails permanently."""
     while True:
         try:
@@ -28,7 +26,7 @@ async def until_done(call: Callable[[], Awaitable[T]]) -> T:
             await asyncio.sleep(RETRY_S)
 
 
-async def attempt(call: Awaitable[T]) -> T | None:
+async def attempt[T](call: Awaitable[T]) -> T | None:
     """Return the result of one call, or None after a transient error."""
     try:
         return await call

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar, override
+from typing import Any, override
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -39,7 +39,6 @@ from corgi.mirror.promotion import Waits, promote_topics
 from corgi.mirror.runner import Mirror
 from corgi.mirror.target import Target
 
-T = TypeVar("T")
 TOPICS = JOBS, FOLLOW_UPS, LAST_STEPS, PARKED = "jobs", "follow-ups", "last-steps", "parked"
 CHAIN = JOBS, FOLLOW_UPS, LAST_STEPS
 GROUP = "app"
@@ -306,7 +305,7 @@ class Standby(Scenario):
         return not await _lag(mq, STANDBY + LAST_STEPS)
 
 
-async def _insist(call: Callable[[], Awaitable[T]]) -> T:
+async def _insist[T](call: Callable[[], Awaitable[T]]) -> T:
     """Like ``until_done``, also while a promotion that may yet be abandoned has frozen the topic."""
     while True:
         with suppress(CorgiError):
