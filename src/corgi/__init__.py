@@ -1,106 +1,98 @@
 """Corgi: a distributed message broker, Paxos-replicated and always writable.
 
 This package is the public API of the Python SDK. Its names are imported lazily, so ``import corgi`` is fast.
-``__init__.pyi`` declares them for type checkers.
 """
 
-from __future__ import annotations
-
-import importlib
 import os
 
 from corgi._installation import check_installation
+lazy from corgi.base.errors import CorgiError
+lazy from corgi.client.admin.dead_letters import Backlog, DeadLetter, DeadLetters, Resolution
+lazy from corgi.client.admin.finished_jobs import FinishedJob
+lazy from corgi.client.admin.generated_settings import TopicSettings
+lazy from corgi.client.admin.groups import (
+    GroupDelivery,
+    GroupDescription,
+    GroupMember,
+    GroupSummary,
+    GroupUnit,
+    OldestMessage,
+)
+lazy from corgi.client.admin.jobs import Cancellation, Job
+lazy from corgi.client.admin.lateness import Lateness
+lazy from corgi.client.admin.mirrors import MirroredGroup, MirroredTopic
+lazy from corgi.client.admin.nodes import ClusterNode, LeaderTransfer, Move, NodeLoad, Placement, Plan
+lazy from corgi.client.admin.queue_controls import KeyLimits, QueueControls, QueueStats
+lazy from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
+lazy from corgi.client.admin.schedules import Missed, Schedule
+lazy from corgi.client.admin.stop_check import StopCheck
+lazy from corgi.client.admin.stored_sizes import StoredSize
+lazy from corgi.client.admin.topics import Fetched
+lazy from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
+lazy from corgi.client.admin.worker_lists import WorkerDescription
+lazy from corgi.client.app.app import App
+lazy from corgi.client.app.context import BlockingContext, Context
+lazy from corgi.client.app.function import (
+    AsyncFunction,
+    BlockingFunction,
+    BlockingFunctionJob,
+    Function,
+    FunctionJob,
+    PlainFunction,
+)
+lazy from corgi.client.app.listed_job import ListedJob
+lazy from corgi.client.app.saga import BlockingSaga, Saga
+lazy from corgi.client.arguments import Duration
+lazy from corgi.client.blocking import corgi as sync
+lazy from corgi.client.blocking.corgi import connect as connect_sync
+lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.delivered import Delivered
+lazy from corgi.client.consume.group_subscription import GroupSubscription
+lazy from corgi.client.consume.handlers.runner import RunStatistics
+lazy from corgi.client.consume.leases.receipts import Leased, Verdict
+lazy from corgi.client.consume.options import ReceiverOptions
+lazy from corgi.client.consume.queue_reader import QueueReader
+lazy from corgi.client.consume.received import Received, Settlement
+lazy from corgi.client.consume.receiver import Receiver
+lazy from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY
+lazy from corgi.client.consume.subscription import Subscription
+lazy from corgi.client.corgi import Corgi, connect
+lazy from corgi.client.flows.listing import JobChild, JobStep
+lazy from corgi.client.flows.replay.errors import FinalError, WaitTimeoutError
+lazy from corgi.client.messages import Message, NodeDescription, PartitionDescription, Receipt, TopicDescription
+lazy from corgi.client.pages import Page
+lazy from corgi.client.publish.atomic import Atomic, AtomicReceipt
+lazy from corgi.client.publish.prepared import Check, OpenTransaction, Prepared
+lazy from corgi.client.publish.receipts import Outcomes, PendingReceipt
+lazy from corgi.client.publish.timers import Timer, TimerList
+lazy from corgi.client.results.batch_format import BatchResult
+lazy from corgi.client.results.batches import JobBatch
+lazy from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
+lazy from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
+lazy from corgi.client.transport.endpoint import TLS, Endpoint
+lazy from corgi.client.transport.token_sources import ClientCredentials, TokenFile
+lazy from corgi.client.typed import Topic
+lazy from corgi.client.typed_jobs import JobTopic
+lazy from corgi.testing.embedded import embedded
 
 __version__ = "0.12.0"
 
-_CLIENT_ONLY = check_installation(os.path.dirname(os.path.dirname(__file__)))
-_NAMES = {
-    "corgi.base.errors": ("CorgiError",),
-    "corgi.client.admin.dead_letters": ("Backlog", "DeadLetter", "DeadLetters", "Resolution"),
-    "corgi.client.admin.finished_jobs": ("FinishedJob",),
-    "corgi.client.admin.generated_settings": ("TopicSettings",),
-    "corgi.client.admin.groups": (
-        "GroupDelivery",
-        "GroupDescription",
-        "GroupMember",
-        "GroupSummary",
-        "GroupUnit",
-        "OldestMessage",
-    ),
-    "corgi.client.admin.jobs": ("Cancellation", "Job"),
-    "corgi.client.admin.lateness": ("Lateness",),
-    "corgi.client.admin.mirrors": ("MirroredGroup", "MirroredTopic"),
-    "corgi.client.admin.nodes": ("ClusterNode", "LeaderTransfer", "Move", "NodeLoad", "Placement", "Plan"),
-    "corgi.client.admin.queue_controls": ("KeyLimits", "QueueControls", "QueueStats"),
-    "corgi.client.admin.queues": ("QueueDescription", "QueueList", "QueueRate", "QueueRates"),
-    "corgi.client.admin.schedules": ("Missed", "Schedule"),
-    "corgi.client.admin.stop_check": ("StopCheck",),
-    "corgi.client.admin.stored_sizes": ("StoredSize",),
-    "corgi.client.admin.topics": ("Fetched",),
-    "corgi.client.admin.users": ("AuditEntry", "Denial", "Identity", "Permission", "Token", "TokenInfo", "UserInfo"),
-    "corgi.client.admin.worker_lists": ("WorkerDescription",),
-    "corgi.client.app.app": ("App",),
-    "corgi.client.app.context": ("BlockingContext", "Context"),
-    "corgi.client.app.saga": ("BlockingSaga", "Saga"),
-    "corgi.client.app.listed_job": ("ListedJob",),
-    "corgi.client.app.function": (
-        "AsyncFunction",
-        "BlockingFunction",
-        "BlockingFunctionJob",
-        "Function",
-        "FunctionJob",
-        "PlainFunction",
-    ),
-    "corgi.client.arguments": ("Duration",),
-    "corgi.client.codecs": ("Codec",),
-    "corgi.client.consume.delivered": ("Delivered",),
-    "corgi.client.consume.group_subscription": ("GroupSubscription",),
-    "corgi.client.consume.handlers.runner": ("RunStatistics",),
-    "corgi.client.consume.leases.receipts": ("Leased", "Verdict"),
-    "corgi.client.consume.options": ("ReceiverOptions",),
-    "corgi.client.consume.queue_reader": ("QueueReader",),
-    "corgi.client.consume.received": ("Received", "Settlement"),
-    "corgi.client.consume.receiver": ("Receiver",),
-    "corgi.client.consume.retry_policy": ("RETRY_FOR_A_DAY",),
-    "corgi.client.consume.subscription": ("Subscription",),
-    "corgi.client.corgi": ("Corgi", "connect"),
-    "corgi.client.flows.listing": ("JobChild", "JobStep"),
-    "corgi.client.flows.replay.errors": ("FinalError", "WaitTimeoutError"),
-    "corgi.client.messages": ("Message", "NodeDescription", "PartitionDescription", "Receipt", "TopicDescription"),
-    "corgi.client.pages": ("Page",),
-    "corgi.client.publish.atomic": ("Atomic", "AtomicReceipt"),
-    "corgi.client.publish.prepared": ("Check", "OpenTransaction", "Prepared"),
-    "corgi.client.publish.receipts": ("Outcomes", "PendingReceipt"),
-    "corgi.client.publish.timers": ("Timer", "TimerList"),
-    "corgi.client.results.batch_format": ("BatchResult",),
-    "corgi.client.results.batches": ("JobBatch",),
-    "corgi.client.results.job": ("JobFailed", "JobStatus", "SubmittedJob"),
-    "corgi.client.trace.model": ("MessageTrace", "TraceEvent", "TracePlace"),
-    "corgi.client.transport.endpoint": ("TLS", "Endpoint"),
-    "corgi.client.transport.token_sources": ("ClientCredentials", "TokenFile"),
-    "corgi.client.typed": ("Topic",),
-    "corgi.client.typed_jobs": ("JobTopic",),
-    "corgi._installation" if _CLIENT_ONLY else "corgi.testing.embedded": ("embedded",),
-}
-_WHERE = {name: module for module, names in _NAMES.items() for name in names}
+if check_installation(os.path.dirname(os.path.dirname(__file__))):
+    from corgi._installation import embedded  # type: ignore[assignment]
 
-__all__ = sorted([*_WHERE, "__version__", "connect_sync", "sync"])  # noqa: PLE0605 - the stub has the literal list
-
-
-def __getattr__(name: str) -> object:
-    """Import a public name on first use."""
-    found: object
-    if name == "sync":
-        found = importlib.import_module("corgi.client.blocking.corgi")
-    elif name == "connect_sync":
-        found = importlib.import_module("corgi.client.blocking.corgi").connect
-    elif name in _WHERE:
-        found = getattr(importlib.import_module(_WHERE[name]), name)
-    else:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = found
-    return found
-
-
-def __dir__() -> list[str]:
-    return list(__all__)
+__all__ = [
+    "RETRY_FOR_A_DAY", "TLS", "App", "AsyncFunction", "Atomic", "AtomicReceipt", "AuditEntry", "Backlog", "BatchResult",
+    "BlockingContext", "BlockingFunction", "BlockingFunctionJob", "BlockingSaga", "Cancellation", "Check",
+    "ClientCredentials", "ClusterNode", "Codec", "Context", "Corgi", "CorgiError", "DeadLetter", "DeadLetters",
+    "Delivered", "Denial", "Duration", "Endpoint", "Fetched", "FinalError", "FinishedJob", "Function", "FunctionJob",
+    "GroupDelivery", "GroupDescription", "GroupMember", "GroupSubscription", "GroupSummary", "GroupUnit", "Identity",
+    "Job", "JobBatch", "JobChild", "JobFailed", "JobStatus", "JobStep", "JobTopic", "KeyLimits", "Lateness",
+    "LeaderTransfer", "Leased", "ListedJob", "Message", "MessageTrace", "MirroredGroup", "MirroredTopic", "Missed",
+    "Move", "NodeDescription", "NodeLoad", "OldestMessage", "OpenTransaction", "Outcomes", "Page",
+    "PartitionDescription", "PendingReceipt", "Permission", "Placement", "PlainFunction", "Plan", "Prepared",
+    "QueueControls", "QueueDescription", "QueueList", "QueueRate", "QueueRates", "QueueReader", "QueueStats", "Receipt",
+    "Received", "Receiver", "ReceiverOptions", "Resolution", "RunStatistics", "Saga", "Schedule", "Settlement",
+    "StopCheck", "StoredSize", "SubmittedJob", "Subscription", "Timer", "TimerList", "Token", "TokenFile", "TokenInfo",
+    "Topic", "TopicDescription", "TopicSettings", "TraceEvent", "TracePlace", "UserInfo", "Verdict", "WaitTimeoutError",
+    "WorkerDescription", "__version__", "connect", "connect_sync", "embedded", "sync",
+]  # fmt: skip

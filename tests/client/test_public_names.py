@@ -10,7 +10,6 @@ import inspect
 import pickle
 from collections.abc import Callable
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
@@ -89,12 +88,10 @@ def contents(value: Any) -> object:
     return (value.name, value.decode(value.encode("x"))) if isinstance(value, corgi.Codec) else (type(value), value)
 
 
-def test_stub_declares_the_public_names() -> None:
-    stub = ast.parse(Path(corgi.__file__).with_suffix(".pyi").read_text(encoding="utf-8")).body
-    imports = [node for node in stub if isinstance(node, ast.ImportFrom)]
-    declared = {alias.asname or alias.name: node.module for node in imports for alias in node.names}
-    assert {name: module for name, module in declared.items() if not name.endswith("sync")} == vars(corgi)["_WHERE"]
-    assert sorted(ast.literal_eval(stub[-1].value)) == corgi.__all__ == sorted([*declared, "__version__"])
+def test_all_lists_the_lazy_imports() -> None:
+    imports = [node for node in ast.parse(inspect.getsource(corgi)).body if getattr(node, "is_lazy", False)]
+    declared = [alias.asname or alias.name for node in imports for alias in node.names]
+    assert sorted(corgi.__all__) == sorted([*declared, "__version__"])
 
 
 def test_exceptions_from_the_rule_are_public_classes() -> None:

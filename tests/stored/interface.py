@@ -4,6 +4,7 @@ A later release must keep every name and fact. The exception is a fact "requires
 Members that come from Python or from a library are left out, so that their versions do not affect the result.
 """
 
+import annotationlib
 import dataclasses
 import inspect
 import pkgutil
@@ -181,7 +182,8 @@ def _keywords(function):
 
 def _unpacked(function, parameter):
     """Return the keywords of ``**options: Unpack[Options]``."""
-    found = re.fullmatch(r"Unpack\[(\w+)\]", str(parameter.annotation))
+    annotations = annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
+    found = re.fullmatch(r"Unpack\[(\w+)\]", annotations.get(parameter.name, ""))
     if found is None:
         return ()
     options = getattr(sys.modules[inspect.unwrap(function).__globals__["__name__"]], found[1])  # it may be lazy

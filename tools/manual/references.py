@@ -1,5 +1,6 @@
 """The generated parts of the reference, as Markdown."""
 
+import ast
 import asyncio
 import inspect
 import json
@@ -58,7 +59,7 @@ def sdk() -> str:
 
 def sdk_sections() -> dict[str, dict[str, str]]:
     """Return the import path of each public object, by section and heading."""
-    modules = vars(corgi)["_WHERE"] | KEYWORD_TYPES
+    modules = _public_modules() | KEYWORD_TYPES
     others = sorted({*corgi.__all__, *KEYWORD_TYPES} - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
     return {
         "Connect": {f"corgi.{name}": _path(getattr(corgi, name)) for name in ENTRY_POINTS},
@@ -68,6 +69,12 @@ def sdk_sections() -> dict[str, dict[str, str]]:
         "Integrations": {path: path for path in INTEGRATIONS},
         "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in integration.__all__},
     }
+
+
+def _public_modules() -> dict[str, str | None]:
+    """Return the module from which `corgi` imports each name."""
+    imports = [node for node in ast.parse(inspect.getsource(corgi)).body if isinstance(node, ast.ImportFrom)]
+    return {alias.name: node.module for node in imports for alias in node.names}
 
 
 def client_attributes() -> dict[str, type]:

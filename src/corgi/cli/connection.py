@@ -7,7 +7,9 @@ import gc
 import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import asyncio
+lazy import difflib
 
 from cyclopts import Parameter
 
@@ -15,11 +17,11 @@ from corgi.base.errors import CorgiError, reworded
 from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import TerminatedError
 from corgi.client.transport.command_options import selected_settings
-
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
-    from corgi.client.transport.endpoint import Endpoint
-    from corgi.client.transport.profiles import Settings
+lazy from corgi.client.core.options import ClientOptions
+lazy from corgi.client.corgi import Connecting, Corgi
+lazy from corgi.client.transport.endpoint import Endpoint, build_endpoint, with_saved_login
+lazy from corgi.client.transport.profiles import Settings
+lazy from corgi.server.runtime.platform import new_event_loop
 
 CONNECT_S = 3.0
 
@@ -35,8 +37,6 @@ ClusterOption = Annotated[
 
 def endpoint_of(cluster: str | None, default_profile: str | None = None) -> Endpoint:
     """Return the selected cluster. Without other credentials, it has the saved login, if there is one."""
-    from corgi.client.transport.endpoint import build_endpoint, with_saved_login
-
     settings = settings_of(cluster, default_profile)
     return with_saved_login(build_endpoint(settings), settings)
 
@@ -59,9 +59,6 @@ async def connected(cluster: str | None, *, default_profile: str | None = None, 
 @contextlib.asynccontextmanager
 async def connected_to(endpoint: Endpoint, **options: Any) -> AsyncIterator[Corgi]:
     """Connect like ``connected``, to an endpoint."""
-    from corgi.client.core.options import ClientOptions
-    from corgi.client.corgi import Connecting
-
     settings = ClientOptions(connect_timeout_s=CONNECT_S, patient=False, **options)
     async with Connecting(settings, endpoint) as mq:
         if not gc.isenabled():  # see `main._shorten_start`
@@ -78,9 +75,6 @@ async def _with_near_name(mq: Corgi, error: CorgiError) -> CorgiError:
     named = re.search("'([^']+)'", error.message)
     if error.code not in ("unknown-topic", "unknown-group") or named is None:
         return error
-    import asyncio
-    import difflib
-
     near: list[str] = []
     with contextlib.suppress(CorgiError, TimeoutError):
         async with asyncio.timeout(CONNECT_S):
@@ -104,10 +98,6 @@ def run[T](work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T
 
     With ``until_terminated``, SIGTERM cancels the coroutine, and TerminatedError is raised after it has shut down.
     """
-    import asyncio
-
-    from corgi.server.runtime.platform import new_event_loop
-
     terminated = False
 
     async def terminable() -> T:

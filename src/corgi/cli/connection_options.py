@@ -10,13 +10,11 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+
+lazy from cyclopts import App
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.command_options import FLAGS, HELP, SWITCH, take_options
-
-if TYPE_CHECKING:
-    from cyclopts import App
 
 __all__ = ["FLAGS", "GIVEN", "HELP", "taken", "word_count"]
 

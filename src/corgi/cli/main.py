@@ -13,15 +13,27 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
+lazy import difflib
+lazy import traceback
+
+lazy from cyclopts import (
+    App,
+    CycloptsError,
+    MissingArgumentError,
+    UnknownCommandError,
+    UnknownOptionError,
+    UnusedCliTokensError,
+)
 
 from corgi.base.errors import CorgiError, write_error
 from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit, TerminatedError, exit_of
 from corgi.cli.terminal import discard_output, print_error, printable, say
-
-if TYPE_CHECKING:
-    from cyclopts import App, CycloptsError
+lazy from corgi.cli.suggestions import suggest_command, suggest_option
+lazy from corgi.cli.version_info import release_line
+lazy from corgi.client.worker.command import main as run_worker
+lazy from corgi.wire.codec import Codec
 
 _BY_TASK = {
     "Run": {
@@ -164,8 +176,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def build(first: str = "") -> App:
     """Build the cyclopts application. Only the command ``first`` is loaded, or all commands if it is empty."""
-    from cyclopts import App
-
     app = App(
         name="corgi",
         version_flags=[],
@@ -192,8 +202,6 @@ def _shorten_start(command: str) -> None:
     atexit.register(gc.freeze)  # the final collection would only scan modules
     if command in _PLAIN_CLIENTS:
         gc.disable()  # until it has connected: imports leave no garbage
-        from corgi.wire.codec import Codec
-
         Codec.is_lazy = True
 
 
@@ -226,12 +234,8 @@ def _run(words: list[str], early: list[str]) -> int:
     if words[0] not in COMMANDS:
         raise _unknown_command(words[0])
     if words[0] == "worker":
-        from corgi.client.worker.command import main as run_worker
-
         return run_worker([*early, *words[1:]])
     words = _stdin_named(words)
-    from cyclopts import CycloptsError
-
     try:
         app = build(words[0])
         with connection_options.taken(app, words, early) as words:
@@ -258,10 +262,6 @@ def _help_hint(words: Sequence[str]) -> str:
 
 
 def _usage_error(error: CycloptsError, words: Sequence[str]) -> CorgiError:
-    from cyclopts import MissingArgumentError, UnknownCommandError, UnknownOptionError, UnusedCliTokensError
-
-    from corgi.cli.suggestions import suggest_option
-
     message, hint = str(error).strip(), _help_hint(words)
     if isinstance(error, UnknownCommandError):
         hint = _help_hint(words[:1])
@@ -275,10 +275,6 @@ def _usage_error(error: CycloptsError, words: Sequence[str]) -> CorgiError:
 
 
 def _unknown_command(word: str) -> CorgiError:
-    import difflib
-
-    from corgi.cli.suggestions import suggest_command
-
     near = suggest_command(word) or next(iter(difflib.get_close_matches(word, COMMANDS, n=1)), "")
     hint = f"did you mean: corgi {near}?" if near else "see: corgi --help"
     return CorgiError("invalid-argument", f"unknown command {word!r}", hint=hint)
@@ -297,8 +293,6 @@ def _print_help(stream: TextIO) -> int:
 
 def _print_version() -> int:
     """Print the version without importing cyclopts or rich."""
-    from corgi.cli.version_info import release_line
-
     print(release_line())
     return Exit.OK
 
@@ -324,8 +318,6 @@ def _report(error: Exception, words: Sequence[str]) -> Exit:
 
 def _with_traceback(code: Exit) -> Exit:
     if os.environ.get("CORGI_TRACEBACK"):
-        import traceback
-
         traceback.print_exc()
     return code
 

@@ -10,17 +10,17 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 lazy from shutil import get_terminal_size
 
 from cyclopts import Parameter
 lazy from rich.cells import cell_len
+lazy from rich.console import Console, Group
+lazy from rich.live import Live
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from corgi.cli.terminal import printable, say
-
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
 
 Form = Literal["table", "json"]
 OutputOption = Annotated[Form, Parameter(name=("--output", "-o"), help="Output format.")]
@@ -61,8 +61,6 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, tit
             print(*(bold.format(text) for text in ((title, header) if title else (header,))), sep="\n")
             print("".join(f"{line}\n" for line in lines), end="", flush=True)
             return
-    from rich.text import Text
-
     console = stdout_console()
     if title:
         console.print(Text(title, style="bold"))
@@ -95,10 +93,6 @@ def _shows_styles() -> bool:
 @contextmanager
 def table_in_place() -> Iterator[Callable[[Sequence[str], Iterable[Sequence[object]], str], None]]:
     """Yield a function that redraws a table in place on the terminal. The last table stays visible."""
-    from rich.console import Group
-    from rich.live import Live
-    from rich.text import Text
-
     with Live(console=stdout_console(), auto_refresh=False) as live:
         yield lambda columns, rows, title: live.update(
             Group(Text(title, style="bold"), _table(columns, rows)), refresh=True
@@ -106,9 +100,6 @@ def table_in_place() -> Iterator[Callable[[Sequence[str], Iterable[Sequence[obje
 
 
 def _table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
-    from rich.table import Table
-    from rich.text import Text
-
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
         table.add_column(column.lstrip(">"), justify="right" if column.startswith(">") else "left", overflow="fold")
@@ -119,13 +110,9 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 
 def stdout_console() -> Console:
     """Return the console for data."""
-    from rich.console import Console
-
     return Console(width=None if sys.stdout.isatty() else WIDTH_WHEN_PIPED, highlight=False)
 
 
 def stderr_console() -> Console:
     """Return the console for messages and progress."""
-    from rich.console import Console
-
     return Console(stderr=True, highlight=False)

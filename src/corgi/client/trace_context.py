@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.records import Header
-
-if TYPE_CHECKING:
-    from corgi.client.messages import Message
+lazy from corgi.client.messages import Message
 
 TRACEPARENT = "traceparent"
 TRACESTATE = "tracestate"

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 import msgspec
 from litestar import Request
 from litestar.types import Scope
+lazy import numpy
 
 from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
@@ -154,8 +155,6 @@ def json_depth(body: bytes) -> int:
     if len(marks) < _NUMPY_FROM:
         outside_strings = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
         return max(accumulate(array("b", outside_strings.translate(_STEPS))), default=0)
-    import numpy
-
     steps = numpy.frombuffer(marks.translate(_STEPS), numpy.int8)
     quotes = steps == ord('"')
     outside = ~(numpy.logical_xor.accumulate(quotes) | quotes)

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.cluster.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
@@ -27,9 +27,8 @@ from corgi.server.runtime.durable import make_folder, replace_file
 from corgi.server.runtime.folder import ASKING, Folder, Known, holds_node, joined
 from corgi.wire.node_messages import JoinCluster, KnownNode
 from corgi.wire.tls.contexts import read_pem
-
-if TYPE_CHECKING:
-    from corgi.server.assemble import Mode
+lazy from corgi.server.assemble import Mode
+lazy from corgi.server.provisioning import read_invitation
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +125,6 @@ def join_by_invitation(file: Path, folder: Path, data: str | None = None, label:
 
     The files of the node in the data folder are never replaced. Other files with the same names are copied aside first.
     """
-    from corgi.server.provisioning import read_invitation
-
     invitation = read_invitation(file)
     with tempfile.TemporaryDirectory() as staging:
         write_files(Path(staging), invitation.files)

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.server.config import ServerConfig
+lazy from corgi.client.corgi import connect
 
 REACH_S = 0.7
 ASK_S = 3.0
@@ -33,8 +34,6 @@ async def majority_listens(config: ServerConfig) -> bool:
 
 async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> bool:
     """Return whether the cluster has removed ``node``. It asks as a client, since peers refuse a removed node."""
-    from corgi.client.corgi import connect
-
     with contextlib.suppress(CorgiError, TimeoutError):
         async with asyncio.timeout(ASK_S), connect(",".join(map(str, others))) as mq:
             nodes = await mq.nodes.list()

@@ -324,6 +324,7 @@ def _event_log(driver: Driver) -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
+    # A lazy import would load these in the middle of the first scrape, while the node serves.
     from corgi.base.cluster.address import parse_address
     from corgi.server.job_samples import job_samples
     from corgi.server.metrics import MetricsServer

@@ -8,6 +8,8 @@
 
 The broker runs in its own thread, so it works in synchronous tests and under any asynchronous runner. Each test gets a
 new, empty broker. For Kafka clients, use ``corgi.testing.embedded.Broker``.
+
+pytest reads every global name of a plugin, which would resolve lazy imports. So the functions import what they need.
 """
 
 from __future__ import annotations

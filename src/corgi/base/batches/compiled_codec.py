@@ -16,13 +16,11 @@ import importlib.util
 import sys
 import types
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
+lazy from importlib.abc import Loader
 
 from corgi.base.batches.batch import MAGIC
 from corgi.base.cluster.command import Buffer
-
-if TYPE_CHECKING:
-    from importlib.abc import Loader
 
 _NAME = "aiokafka.record._crecords.default_records"
 _ERRORS = "aiokafka.errors"

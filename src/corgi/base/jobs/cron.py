@@ -7,6 +7,9 @@ the first of the repeated hours. A job with a wildcard in its hour or minute fie
 from __future__ import annotations
 
 from datetime import UTC, datetime, tzinfo
+lazy from zoneinfo import ZoneInfo
+
+lazy from cronsim import CronSim, CronSimError
 
 from corgi.base.errors import CorgiError
 
@@ -30,8 +33,6 @@ def next_time_ms(cron: str, zone: str, after_ms: int, *, reverse: bool = False) 
     Raises:
         CorgiError: "invalid-argument" for an invalid expression or an unknown time zone.
     """
-    from cronsim import CronSim, CronSimError  # imported on first use, like the time zone data
-
     if len(cron) > CRON_CHARACTERS_MAX:
         raise CorgiError("invalid-argument", f"a cron expression may have at most {CRON_CHARACTERS_MAX} characters")
     fields, shift_ms = _ALIASES.get(cron.strip().lower(), cron).split(), 0
@@ -60,8 +61,6 @@ def first_time_ms(cron: str, zone: str, now_ms: int) -> int:
 def _zone(name: str) -> tzinfo:
     if name == "UTC":
         return UTC
-    from zoneinfo import ZoneInfo
-
     try:
         if len(name) > ZONE_CHARACTERS_MAX or name == "localtime":  # which would differ between the nodes
             raise ValueError(name)

@@ -9,15 +9,13 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from zlib import crc32
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import JOB_KEY_BYTES_MAX
 from corgi.base.records import Header
-
-if TYPE_CHECKING:  # the command line loads this module for its help, and the settings are slow to import
-    from corgi.base.topics.topic_settings import ParsedSettings
+lazy from corgi.base.topics.topic_settings import ParsedSettings
 
 PRIORITY = "corgi-priority"
 EXPIRES_AT = "corgi-expires-at"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, PARTITIONS_MAX, PRODUCER_IDLE_S
@@ -15,10 +14,7 @@ from corgi.core.state.metadata.cluster_settings import (
     check_cluster_settings,
     effective,
 )
-
-if TYPE_CHECKING:
-    from corgi.broker.kafka.context import KafkaContext
-
+lazy from corgi.broker.kafka.context import KafkaContext
 
 CLUSTER_KEYS = {setting.kafka_key: name for name, setting in CLUSTER_SETTINGS.items() if setting.kafka_key}
 _NODE_KEYS = {

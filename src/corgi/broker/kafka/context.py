@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
@@ -22,9 +22,7 @@ from corgi.broker.kafka.topic_config import TopicKeys
 from corgi.broker.service.host import replicas_of
 from corgi.broker.topics.metadata import META_GROUP
 from corgi.core.state.metadata.topics import Topic
-
-if TYPE_CHECKING:
-    from corgi.broker.node.node import Node
+lazy from corgi.broker.node.node import Node
 
 REQUEST_BYTES_MAX = 32 * MIB
 NO_LEADER = NodeId(-1)

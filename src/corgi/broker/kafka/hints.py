@@ -7,14 +7,11 @@ address is a tagged field of the response. Both are omitted if no partition has 
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.primitives import put_count, put_text, put_uvarint
-
-if TYPE_CHECKING:
-    from corgi.broker.kafka.api import Session
+lazy from corgi.broker.kafka.api import Session
 
 NODE_ENDPOINTS = 0  # the tag in the response
 _LEADER = struct.Struct(">iib")  # node, epoch, no tagged fields

@@ -11,12 +11,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection, Hashable
-from typing import TYPE_CHECKING
 
 from corgi.base.ids import GroupId, NodeId
-
-if TYPE_CHECKING:
-    from corgi.broker.node.node import Node
+lazy from corgi.broker.node.node import Node
 
 # A route is a node id, or one of these.
 HERE = 0

@@ -13,7 +13,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 from corgi.base import levels
 from corgi.base.auth.certificate_times import CertificateTimes
@@ -24,15 +24,13 @@ from corgi.base.limits import CLIENT_DRAIN_S
 from corgi.base.ports import Message
 from corgi.broker.access.authority import REQUEST_BYTES
 from corgi.broker.kafka.api import AnyApi, AnyCall, Call, Renewal, Then
+from corgi.broker.kafka.continuations import Continuations
 from corgi.broker.kafka.login import ALLOWED, API_VERSIONS, AUTHENTICATE, HANDSHAKE, Login
 from corgi.broker.kafka.primitives import Reader
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
-
-if TYPE_CHECKING:
-    from corgi.broker.kafka.context import KafkaContext
-    from corgi.broker.kafka.relayed_fetches import RelayedFetches
-from corgi.broker.kafka.continuations import Continuations
+lazy from corgi.broker.kafka.context import KafkaContext
+lazy from corgi.broker.kafka.relayed_fetches import RelayedFetches
 
 PENDING_REQUESTS_MAX = 256  # clients usually have about five in flight
 PENDING_BYTES_MAX = 64 * 1024 * 1024  # of requests and their possible responses

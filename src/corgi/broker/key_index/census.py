@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+
+lazy from numpy.typing import NDArray
 
 from corgi.base.support.lazy_numpy import is_loaded, np
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.merging import aligned, hash_streams
 from corgi.broker.key_index.runs import Postings, summed
 from corgi.core.state.queues.settled import FULL, PIECE, PIECE_BITS, Settled
-
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-    from corgi.broker.key_index.runs import Column
+lazy from corgi.broker.key_index.runs import Column
 
 STEP_POSTINGS = 65_536  # counted in one step: 1 to 3 ms
 SCALAR_MAX = 64  # up to this many offsets are checked one by one

@@ -16,19 +16,17 @@ import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from crc32c import crc32c
+lazy from numpy.typing import NDArray
 
 from corgi.base.ids import LeaderEpoch, Offset
 from corgi.base.support.decoding import decode_or_none
 from corgi.base.support.lazy_numpy import np
 
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-    type Column = NDArray[np.int64]
+type Column = NDArray[np.int64]
 
 BLOCK_POSTINGS = 512
 SPAN_MAX = 2**32  # offsets that the postings of one run can span

@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from typing import Protocol
 
+lazy import re2  # type: ignore[import-untyped, import-not-found, unused-ignore]
+
 from corgi.base.errors import CorgiError
 
 PATTERN_CHARACTERS_MAX = 1_024
@@ -29,9 +31,6 @@ class CompiledPattern(Protocol):
 
 def compile_pattern(pattern: str) -> CompiledPattern:
     """Compile a pattern in RE2 syntax. Raises CorgiError "invalid-argument" if it is invalid or too large."""
-    # Imported here because most nodes never see a pattern.
-    import re2  # type: ignore[import-untyped, import-not-found, unused-ignore]
-
     _check_parsing_cost(pattern)
     options = re2.Options()
     options.max_mem = _MEMORY_BYTES_MAX

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected_to, run, settings_of
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, report_done
 from corgi.cli.terminal import one_line, say
-
-if TYPE_CHECKING:
-    from corgi.cli.access.device_flow import Provider
-    from corgi.client.transport.endpoint import Endpoint
-    from corgi.client.transport.login_files import LoginFiles
-    from corgi.client.transport.profiles import Settings
-    from corgi.client.transport.saved_login import Session
+lazy from corgi.cli.access import device_flow
+lazy from corgi.cli.access.device_flow import Provider
+lazy from corgi.client.transport.endpoint import Endpoint, build_endpoint, has_credentials, login_files
+lazy from corgi.client.transport.login_files import LoginFiles
+lazy from corgi.client.transport.profiles import Settings
+lazy from corgi.client.transport.saved_login import Session
 
 DEFAULT_SCOPE = "openid profile"
 
@@ -51,9 +49,6 @@ def login(
     audience
         The audience to request, which Auth0 needs. In a profile: login_audience.
     """
-    from corgi.cli.access import device_flow
-    from corgi.client.transport.endpoint import build_endpoint, has_credentials, login_files
-
     settings = settings_of(cluster)
     endpoint = build_endpoint(settings)
     files = login_files(endpoint)
@@ -85,9 +80,6 @@ def logout(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
     JSON: {"deleted", "revoked"}
     """
-    from corgi.cli.access import device_flow
-    from corgi.client.transport.endpoint import build_endpoint, login_files
-
     endpoint = build_endpoint(settings_of(cluster))
     files = login_files(endpoint)
     was_saved = files.has_tokens()
@@ -110,8 +102,6 @@ def logout(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
 def _provider(flags: dict[str, str | None], settings: Settings, files: LoginFiles) -> Provider:
     """Merge the flags, the profile and the last login. The settings of one issuer are never used for another."""
-    from corgi.cli.access.device_flow import Provider
-
     remembered = {name: str(value) for name, value in (files.read(files.provider) or {}).items() if name in flags}
     in_profile = {name: settings[f"login_{name}"] for name in flags if f"login_{name}" in settings}
     given = {name: value for name, value in flags.items() if value is not None}
@@ -147,8 +137,6 @@ async def _identify(endpoint: Endpoint, token: str) -> tuple[str, str, str, list
 
 def _take_session(files: LoginFiles) -> Session | None:
     """Delete the tokens, and return them if they can be read. Those that others could read need revoking most."""
-    from corgi.client.transport.saved_login import Session
-
     document = None
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(CorgiError):

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated
 
 from cyclopts import App, Parameter
+lazy import msgspec
 
 from corgi.base.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
@@ -15,6 +16,7 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.operations.cluster_gateway_keys import FILE, FileOption
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import plural, say
+lazy from corgi.gateway.sqs.keys import KeyFile, read_keys
 
 app = App(
     name="token",
@@ -70,12 +72,8 @@ def create(
     sqs
         Print the token as an AWS access key for the SQS API.
     """
-    import msgspec
-
     gateway_key = None
     if sqs:
-        from corgi.gateway.sqs.keys import read_keys
-
         gateway_key = read_keys(key_file)[-1]  # first, so that an unusable file leaves no token behind
     elif key_file != FILE:
         raise CorgiError("invalid-argument", "--gateway-keys requires --sqs", hint="add --sqs")
@@ -175,6 +173,4 @@ def confirm(owner: str | None = None, /, *, cluster: ClusterOption = None, outpu
 
 
 def _token_of(access_key_id: str, key_file: Path) -> str:
-    from corgi.gateway.sqs.keys import KeyFile
-
     return KeyFile(key_file).token_id(access_key_id)

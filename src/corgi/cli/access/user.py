@@ -8,9 +8,13 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
+lazy import secrets
+lazy from datetime import datetime
+lazy from getpass import getpass
 
 from cyclopts import App, Parameter
+lazy import msgspec
 
 from corgi.base.auth.credentials import (
     ITERATIONS_DEFAULT,
@@ -29,10 +33,14 @@ from corgi.cli.connection import ClusterOption, call, endpoint_of, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.client.admin.users import AuditEntry, Roles, UserInfo
-    from corgi.client.corgi import Corgi
+lazy from corgi.base.auth.providers import OutsideName
+lazy from corgi.base.auth.security import check_user_name
+lazy from corgi.cli.operations.own_node import load_node, reaching
+lazy from corgi.client.admin.users import AuditEntry, Roles, UserInfo
+lazy from corgi.client.corgi import Corgi, connect
+lazy from corgi.client.transport.write_calls import write_call
+lazy from corgi.server.recovery import recovery_token
+lazy from corgi.server.runtime.identity.offline import INPUT_BYTES_MAX, check_offline
 
 app = App(
     name="user",
@@ -123,8 +131,6 @@ def add(
     no_password
         The user logs in only by token or certificate.
     """
-    from corgi.base.auth.providers import OutsideName
-
     if ask_password and no_password:
         raise CorgiError("invalid-argument", "--ask-password and --no-password exclude each other")
     outside = OutsideName.parse(name)
@@ -238,9 +244,6 @@ def check_token(*, config: Path, output: OutputOption = "table") -> int:
     config
         The node's configuration.
     """
-    from corgi.cli.operations.own_node import load_node
-    from corgi.server.runtime.identity.offline import INPUT_BYTES_MAX, check_offline
-
     providers = load_node(config).identity_providers
     token = b"" if sys.stdin is None else sys.stdin.buffer.readline(INPUT_BYTES_MAX).strip()
     identity = check_offline(token, providers)
@@ -281,8 +284,6 @@ def password_(
         Rotate without an interruption: also accept the current password for 7 days, or until corgi user
         drop-old-password.
     """
-    from corgi.client.transport.write_calls import write_call
-
     password = _new_password(ask=ask_password)
 
     @write_call
@@ -462,10 +463,6 @@ def recover(
     data
         The data folder of the node that --cluster names.
     """
-    from corgi.base.auth.security import check_user_name
-    from corgi.cli.operations.own_node import load_node, reaching
-    from corgi.server.recovery import recovery_token
-
     check_user_name(name)
     password = _new_password(ask=False)
     node = None if config is None else load_node(config, data)
@@ -483,9 +480,6 @@ def recover(
 
 
 async def _recover(cluster: str | None, token: str, name: str, password: str) -> UserInfo:
-    from corgi.client.corgi import connect
-    from corgi.client.transport.write_calls import write_call
-
     @write_call
     async def recover(mq: Corgi) -> UserInfo:
         if all(user.name != name for user in await mq.users.list()):
@@ -534,8 +528,6 @@ def entry(
     superuser
         Exempt the user from ACLs.
     """
-    from corgi.base.auth.security import check_user_name
-
     check_user_name(name)
     if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
         message = f"--iterations {iterations}: expected {ITERATIONS_MIN} to {ITERATIONS_MAX}"
@@ -554,15 +546,11 @@ def entry(
 
 def print_records(records: object) -> None:
     """Print the SDK's records as JSON."""
-    import msgspec
-
     print_json(msgspec.to_builtins(records))
 
 
 def local_time(time_ms: int) -> str:
     """Format a timestamp for a table."""
-    from datetime import datetime
-
     return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(" ", "seconds")
 
 
@@ -577,8 +565,6 @@ def _require(roles: RoleOptions) -> None:
 
 def _show(verb: str, user: UserInfo, output: str, password: str | None = None) -> None:
     """Report a changed user. A generated password is all that goes to stdout, so that a script can capture it."""
-    import msgspec
-
     if output == "json":
         print_json(msgspec.to_builtins(user) | ({} if password is None else {"password": password}))
         return
@@ -604,15 +590,11 @@ def _list(users: Sequence[UserInfo], output: str) -> None:
 
 
 def _new_password(*, ask: bool) -> str:
-    import secrets
-
     return _password().decode(errors="surrogateescape") if ask else secrets.token_hex(SALT_BYTES)
 
 
 def _password() -> bytes:
     if sys.stdin is not None and sys.stdin.isatty():
-        from getpass import getpass
-
         password = getpass("password: ", stream=sys.stderr).encode(errors="surrogateescape")
         if getpass("repeat password: ", stream=sys.stderr).encode(errors="surrogateescape") != password:
             raise CorgiError("invalid-argument", "the passwords do not match", hint="run the command again")
@@ -628,6 +610,4 @@ def _password() -> bytes:
 
 
 def _credential(mechanism: str, password: bytes, iterations: int) -> Credential:
-    import secrets
-
     return credential_of(Derivation(mechanism, password, secrets.token_bytes(SALT_BYTES), iterations))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import App, Parameter
+lazy import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, call, connected, run
@@ -13,10 +14,8 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.sub import start_of
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import format_duration, is_declined, plural, say
-
-if TYPE_CHECKING:
-    from corgi.client.admin.groups import GroupDescription
-    from corgi.client.admin.lateness import Lateness
+lazy from corgi.client.admin.groups import GroupDescription
+lazy from corgi.client.admin.lateness import Lateness
 
 app = App(
     name="group",
@@ -258,8 +257,6 @@ def delete(
 
 def document(group: GroupDescription) -> dict[str, Any]:
     """Build the JSON form of a consumer group."""
-    import msgspec
-
     found: dict[str, Any] = msgspec.to_builtins(group)
     name = found.pop("name")
     return {"group": name, "lag": group.lag, **found}

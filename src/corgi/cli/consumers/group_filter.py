@@ -10,6 +10,7 @@ from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
+lazy from corgi.base.topics.filters import parse_filter
 
 app = App(
     name="filter",
@@ -45,8 +46,6 @@ def set_(
     rules
         A JSON object with the values of each header. A final * makes a prefix; {"exact": "5*"} is literal.
     """
-    from corgi.base.topics.filters import parse_filter
-
     parsed = parse_filter(rules)
     call(cluster, lambda mq: mq.groups.set_filter(group, topic, parsed.rules))
     text = f"{group} now gets only the messages of {topic} that match"

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+lazy import difflib
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import connected
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
+lazy from corgi.client.admin.unknown_groups import group_warnings_to
+lazy from corgi.client.corgi import Corgi
 
 LIST_S = 2.0  # the warning is omitted if listing the groups takes longer
 
@@ -26,8 +25,6 @@ async def connected_for_group(cluster: str | None, group: str) -> AsyncIterator[
 
     The warnings of the command's calls are printed too.
     """
-    from corgi.client.admin.unknown_groups import group_warnings_to
-
     async with connected(cluster) as mq:
         warnings = [await _warning_about(mq, group)]  # first, because a limit creates the group
         with group_warnings_to(warnings.append):
@@ -38,8 +35,6 @@ async def connected_for_group(cluster: str | None, group: str) -> AsyncIterator[
 
 async def _warning_about(mq: Corgi, group: str) -> str:
     """Return the warning, or "" if the group exists or that cannot be determined."""
-    import difflib
-
     try:
         names = [one.name for one in await mq.groups.list(timeout=LIST_S)]
     except CorgiError:

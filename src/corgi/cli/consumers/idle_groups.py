@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 from corgi.base.errors import CorgiError, write_error
 from corgi.cli.connection import call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_duration, is_declined, plural, say
-
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
+lazy from corgi.client.corgi import Corgi
 
 DELETIONS_AT_ONCE = 16
 LIST_TIMEOUT = "60s"
@@ -40,8 +38,6 @@ def delete(idle_for: str, cluster: str | None, output: OutputOption, *, dry_run:
 
 async def _delete_all(mq: Corgi, names: Iterable[str], idle_for: str) -> list[str]:
     """Return the groups that were deleted. The first error stops further deletions, and is raised."""
-    import asyncio
-
     left = iter(names)
     deleted: list[str] = []
     failures: list[CorgiError] = []

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
@@ -18,11 +18,18 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.progress import progress_bar
 from corgi.cli.terminal import format_bytes, plural, printable, say
-
-if TYPE_CHECKING:
-    from corgi.server.backup.archive import Archive
-    from corgi.server.backup.layout import Manifest
-    from corgi.server.config import ServerConfig
+lazy from corgi.base.cluster.incarnation import Start
+lazy from corgi.base.ids import NodeId
+lazy from corgi.server.backup.archive import Archive
+lazy from corgi.server.backup.layout import Manifest
+lazy from corgi.server.backup.restore import restore as restore_folder
+lazy from corgi.server.backup.restore import restoring
+lazy from corgi.server.backup.source import resume_restored
+lazy from corgi.server.backup.stores import open_store
+lazy from corgi.server.backup.upload import Progress, Upload
+lazy from corgi.server.config import ServerConfig, load
+lazy from corgi.server.runtime.folder import holds_node
+lazy from corgi.wire.backup_messages import PAUSE_MS_MAX
 
 Location = Annotated[str, Parameter(help="A folder, or BUCKET/PREFIX after s3://, gs:// or az://.")]
 _ENDPOINT_HELP = "The URL of an S3-compatible server. Default: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, then AWS."
@@ -73,10 +80,6 @@ def take(
     max_pause
         The longest pause of writes in milliseconds, up to 5,000. Raise it for clusters that span regions.
     """
-    from corgi.server.backup.stores import open_store
-    from corgi.server.backup.upload import Progress, Upload
-    from corgi.wire.backup_messages import PAUSE_MS_MAX
-
     if not 1 <= max_pause <= PAUSE_MS_MAX:
         raise CorgiError("invalid-argument", f"--max-pause must be 1 to {PAUSE_MS_MAX} milliseconds, not {max_pause}")
     if location.isalpha() and not Path(location).is_dir():
@@ -242,14 +245,6 @@ def restore(
     replace
         Replace the stopped node in the data folder. Its data moves to a subfolder once the backup is verified.
     """
-    from corgi.base.cluster.incarnation import Start
-    from corgi.base.ids import NodeId
-    from corgi.server.backup.restore import restore as restore_folder
-    from corgi.server.backup.restore import restoring
-    from corgi.server.backup.stores import open_store
-    from corgi.server.config import load
-    from corgi.server.runtime.folder import holds_node
-
     if if_empty and replace:
         raise CorgiError("invalid-argument", "--if-empty and --replace cannot be combined")
     settings, _ = load(config, os.environ)
@@ -300,17 +295,12 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
     JSON: {"resumed"}
     """
-    from corgi.server.backup.source import resume_restored
-
     call(cluster, lambda mq: resume_restored(mq._shell))
     report_done(output, {"resumed": True}, "retention, timers and uploads are running")
     return Exit.OK
 
 
 def _archive(location: str, endpoint: str) -> Archive:
-    from corgi.server.backup.archive import Archive
-    from corgi.server.backup.stores import open_store
-
     store = open_store(location, endpoint=endpoint)
     if not store.exists():
         hint = "check its spelling; only taking a backup creates a location"
@@ -341,8 +331,6 @@ def _select(archive: Archive, backup_id: str | None, settings: ServerConfig) -> 
 @contextlib.contextmanager
 def _reading(archive: Archive, manifest: Manifest, title: str) -> Iterator[Archive]:
     """Yield a reader of the archive that shows its progress through one backup."""
-    from corgi.server.backup.archive import Archive
-
     read = 0
 
     def advance(size: int) -> None:

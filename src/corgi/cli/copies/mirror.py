@@ -9,23 +9,42 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
+lazy import asyncio
 
 from cyclopts import App, Parameter
+lazy import msgspec
+lazy from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done, stderr_console
 from corgi.cli.terminal import format_duration, one_line, plural, say
-
-if TYPE_CHECKING:
-    from corgi.client.admin.mirrors import MirroredTopic
-    from corgi.client.corgi import Corgi
-    from corgi.client.transport.token_sources import TokenSource
-    from corgi.mirror.copier import Totals
-    from corgi.mirror.kafka.connection import Login
-    from corgi.mirror.promotion import Promotion
+lazy from corgi.base.cluster.address import parse_address
+lazy from corgi.base.mirroring.mirrors import CORGI_SCHEMES
+lazy from corgi.cli.copies.mirror_report import print_report
+lazy from corgi.cli.copies.mirror_status import print_comparison, print_frozen, print_status
+lazy from corgi.client.admin import mirrors
+lazy from corgi.client.admin.mirrors import MirroredTopic, frozen_topics
+lazy from corgi.client.arguments import seconds_in
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.transport.endpoint import TLS
+lazy from corgi.client.transport.password_file import PasswordFile
+lazy from corgi.client.transport.token_sources import ClientCredentials, CredentialsInFile, TokenFile, TokenSource
+lazy from corgi.mirror.comparison import Compared, compare_topics
+lazy from corgi.mirror.copier import Totals
+lazy from corgi.mirror.freezing import check_abandoned
+lazy from corgi.mirror.kafka.connection import Login
+lazy from corgi.mirror.metrics import MirrorMetrics
+lazy from corgi.mirror.omitted_parts import with_part_notes
+lazy from corgi.mirror.opening import open_source
+lazy from corgi.mirror.pace import Pace
+lazy from corgi.mirror.plan import Selection, pattern
+lazy from corgi.mirror.promotion import Promotion, Waits, promote_topics
+lazy from corgi.mirror.report import survey
+lazy from corgi.mirror.runner import Mirror
+lazy from corgi.mirror.target import Target
 
 PASSWORD_VARIABLE = "CORGI_FROM_PASSWORD"
 WATCH_S = 1.0
@@ -95,11 +114,6 @@ class SourceOptions:
 
     def login(self) -> Login:
         """Raises CorgiError "invalid-argument" for an incomplete login."""
-        from corgi.client.transport.endpoint import TLS
-        from corgi.client.transport.password_file import PasswordFile
-        from corgi.client.transport.token_sources import ClientCredentials, CredentialsInFile
-        from corgi.mirror.kafka.connection import Login
-
         files = {"ca": self.from_ca, "cert": self.from_cert, "key": self.from_key}
         password = os.environ.get(PASSWORD_VARIABLE, "")
         if self.from_password_file is not None:
@@ -122,8 +136,6 @@ class SourceOptions:
         return Login(tls, self.from_sasl.upper(), self.from_user, password, password_file=file)
 
     def _token_source(self, secret: str) -> TokenSource | None:
-        from corgi.client.transport.token_sources import ClientCredentials, TokenFile
-
         if self.from_token_file is not None and (self.from_user or self.from_token_url):
             raise CorgiError("invalid-argument", "--from-token-file excludes --from-user and --from-token-url")
         if self.from_token_url is None:
@@ -184,17 +196,6 @@ def run_(
     dry_run
         Only list what would be copied, and what has no equivalent in Corgi.
     """
-    import asyncio
-
-    from corgi.base.mirroring.mirrors import CORGI_SCHEMES
-    from corgi.cli.copies.mirror_report import print_report
-    from corgi.mirror.opening import open_source
-    from corgi.mirror.pace import Pace
-    from corgi.mirror.plan import Selection, pattern
-    from corgi.mirror.report import survey
-    from corgi.mirror.runner import Mirror
-    from corgi.mirror.target import Target
-
     if users and not from_.startswith(CORGI_SCHEMES):
         hint = "give a corgi:// or corgis:// URL to --from, or create the users with: corgi user add"
         raise CorgiError("invalid-argument", f"--users cannot copy from the Kafka cluster {from_}", hint=hint)
@@ -238,12 +239,6 @@ def status(*, lenient: Switch = False, cluster: ClusterOption = None, output: Ou
     lenient
         Accept a mirror that cannot copy job state or share groups, or cannot report what it copies.
     """
-    import msgspec
-
-    from corgi.cli.copies.mirror_status import print_frozen, print_status
-    from corgi.client.admin.mirrors import frozen_topics
-    from corgi.mirror.omitted_parts import with_part_notes
-    from corgi.mirror.target import Target
 
     async def work() -> tuple[list[MirroredTopic], dict[str, str]]:
         async with connected(cluster) as mq:
@@ -307,14 +302,6 @@ def promote(
     from_
         The source, if it is not at the address that the mirror used.
     """
-    import asyncio
-
-    from corgi.client.arguments import seconds_in
-    from corgi.mirror.opening import open_source
-    from corgi.mirror.plan import Selection, pattern
-    from corgi.mirror.promotion import Waits, promote_topics
-    from corgi.mirror.target import Target
-
     if freeze and no_freeze:
         raise CorgiError("invalid-argument", "--freeze and --no-freeze contradict each other", hint="give one of them")
     wanted, login = Selection(pattern(topics or (), exclude or ())), (source or SourceOptions()).login()
@@ -383,14 +370,6 @@ def compare(
     from_
         The source, if it is not at the address that the mirror used.
     """
-    import msgspec
-
-    from corgi.cli.copies.mirror_status import print_comparison
-    from corgi.mirror.comparison import Compared, compare_topics
-    from corgi.mirror.opening import open_source
-    from corgi.mirror.plan import Selection, pattern
-    from corgi.mirror.target import Target
-
     wanted, login = Selection(pattern(topics or (), exclude or ())), (source or SourceOptions()).login()
 
     async def work() -> list[Compared]:
@@ -431,11 +410,6 @@ def unfreeze(
     standby
         The cluster that was to be promoted, written like --cluster. Open nothing unless its copies still follow.
     """
-    from corgi.client.admin import mirrors
-    from corgi.mirror.freezing import check_abandoned
-    from corgi.mirror.plan import Selection, pattern
-    from corgi.mirror.target import Target
-
     wanted = Selection(pattern(topics or (), exclude or ()))
 
     async def work() -> list[str]:
@@ -465,8 +439,6 @@ Watcher = Callable[[Sequence["MirroredTopic"]], None]
 
 async def _watch(mq: Corgi, selected: Callable[[str], bool], watchers: Sequence[Watcher]) -> None:
     """Pass the state of the selected topics to the watchers, regularly. It is empty while the cluster is down."""
-    import asyncio
-
     while True:
         topics = []
         with contextlib.suppress(CorgiError):
@@ -479,8 +451,6 @@ async def _watch(mq: Corgi, selected: Callable[[str], bool], watchers: Sequence[
 @contextlib.contextmanager
 def _progress_bars() -> Iterator[Watcher]:
     """Yield a function that shows a bar for each of the topics with the most lag."""
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
-
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TextColumn("{task.fields[state]}"))
     with Progress(*columns, console=stderr_console(), transient=True, refresh_per_second=2) as bars:
 
@@ -497,9 +467,6 @@ def _progress_bars() -> Iterator[Watcher]:
 
 @contextlib.contextmanager
 def _metrics(totals: Totals, address: str) -> Iterator[Watcher]:
-    from corgi.base.cluster.address import parse_address
-    from corgi.mirror.metrics import MirrorMetrics
-
     metrics, listen = MirrorMetrics(totals), parse_address(address, what="--metrics")
     with metrics.served(listen.host, listen.port):
         yield metrics.update

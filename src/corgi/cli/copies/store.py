@@ -5,7 +5,8 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import asyncio
 
 from cyclopts import App, Parameter
 
@@ -16,11 +17,17 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.progress import progress_bar
 from corgi.cli.terminal import format_bytes, plural, printable, say
-
-if TYPE_CHECKING:
-    from corgi.client.admin.object_store import Reports
-    from corgi.client.transport.shell import Shell
-    from corgi.wire.store_messages import BadObject
+lazy from corgi.client.admin.object_store import (
+    Reports,
+    change_store,
+    describe_store,
+    fail_over_store,
+    misplaced,
+    new_ticket,
+    verify_store,
+)
+lazy from corgi.client.transport.shell import Shell
+lazy from corgi.wire.store_messages import BadObject, ChangeStore, StoreAction, check_location
 
 Flag = Annotated[bool, Parameter(negative=())]
 
@@ -49,8 +56,6 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     JSON: {"ok", "groups": [{"group", "leader", "location", "state", "problem", "remote_bytes", "moving_to"}],
     "objects": [{"name", "state", "topic", "partition", "first", "last"}], "unlisted_objects"}
     """
-    from corgi.client.admin.object_store import describe_store
-
     document = _document(_ask(cluster, describe_store))
     _show(document, output)
     return Exit.OK if document["ok"] else Exit.UNHEALTHY
@@ -79,7 +84,6 @@ def verify(
     location
         Also fail unless all objects are in this location. Use it before you delete any other.
     """
-    from corgi.client.admin.object_store import describe_store, misplaced
 
     async def work(shell: Shell) -> tuple[Reports, set[GroupId]]:
         before = await describe_store(shell)  # a move that ends meanwhile has had its source verified
@@ -121,8 +125,6 @@ def accept_loss(
     checksums
         Read every object, to find the damaged ones that no reader has met since the latest change of leader.
     """
-    from corgi.client.admin.object_store import change_store, describe_store
-    from corgi.wire.store_messages import ChangeStore, StoreAction
 
     async def work(shell: Shell) -> list[BadObject]:
         reports = await _verify(shell, checksums=checksums)
@@ -166,8 +168,6 @@ def take_over(*, force: Flag = False, cluster: ClusterOption = None, output: Out
     force
         Also take over a store that lacks some of this cluster's objects, because they are permanently gone.
     """
-    from corgi.client.admin.object_store import change_store, describe_store
-    from corgi.wire.store_messages import ChangeStore, StoreAction
 
     async def work(shell: Shell) -> list[GroupId]:
         reports = await describe_store(shell)
@@ -194,8 +194,6 @@ def detach(*, force: Flag = False, cluster: ClusterOption = None, output: Output
     force
         Also detach a cluster that owns the store. It never deletes its present objects afterwards.
     """
-    from corgi.client.admin.object_store import change_store, new_ticket
-    from corgi.wire.store_messages import ChangeStore, StoreAction
 
     async def work(shell: Shell) -> list[GroupId]:
         ticket = new_ticket()
@@ -232,8 +230,6 @@ def move(
     no_wait
         Return once the move has begun.
     """
-    from corgi.client.admin.object_store import change_store
-    from corgi.wire.store_messages import ChangeStore, StoreAction, check_location
 
     async def work(shell: Shell) -> None:
         await change_store(shell, ChangeStore(GroupId(0), StoreAction.MOVE, location=location))
@@ -272,9 +268,6 @@ def fail_over(
     force
         Also accept a location that has none of the objects, because there is no replica.
     """
-    from corgi.client.admin.object_store import fail_over_store
-    from corgi.wire.store_messages import check_location
-
     check_location(location)
     counts = _ask(cluster, lambda shell: fail_over_store(shell, location, force=force))
     if output == "json":
@@ -294,8 +287,6 @@ def cancel_move(*, cluster: ClusterOption = None, output: OutputOption = "table"
 
     JSON: {"location"}
     """
-    from corgi.client.admin.object_store import change_store, describe_store
-    from corgi.wire.store_messages import ChangeStore, StoreAction
 
     async def work(shell: Shell) -> str:
         for group, report in (await describe_store(shell)).items():
@@ -319,8 +310,6 @@ def _ask[T](cluster: ClusterOption, work: Callable[[Shell], Awaitable[T]]) -> T:
 
 
 async def _verify(shell: Shell, *, checksums: bool) -> Reports:
-    from corgi.client.admin.object_store import verify_store
-
     with progress_bar("verifying") as show:
         return await verify_store(
             shell, checksums=checksums, progress=lambda done, total: show(done, total, plural(done, "object"))
@@ -328,10 +317,6 @@ async def _verify(shell: Shell, *, checksums: bool) -> Reports:
 
 
 async def _watch_move(shell: Shell, location: str) -> None:
-    import asyncio
-
-    from corgi.client.admin.object_store import describe_store
-
     progress_at = time.monotonic()
     progress = None
     with progress_bar("moving") as show:

@@ -10,7 +10,8 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
+lazy import asyncio
 
 from cyclopts import Parameter
 
@@ -19,12 +20,13 @@ from corgi.cli.connection import run as run_coroutine
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import printable, say
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from corgi.lab.chaos.conductor import ChaosOptions, Run
-    from corgi.lab.chaos.report import KindFigures
+lazy from corgi.cli.harnesses.check import show
+lazy from corgi.lab.chaos.conductor import ChaosOptions, Run, remove_data, run_chaos
+lazy from corgi.lab.chaos.faults import KINDS
+lazy from corgi.lab.chaos.lasting_kinds import LASTING_KINDS
+lazy from corgi.lab.chaos.namespaces import chosen
+lazy from corgi.lab.chaos.report import KindFigures, described, figures
+lazy from corgi.lab.chaos.timeline import timeline
 
 SEEDS = 1_000_000
 
@@ -102,11 +104,6 @@ def chaos(
     drawn = secrets.randbelow(SEEDS) if seed is None else seed
     if not 0 <= drawn < 2**63:
         raise CorgiError("invalid-argument", f"--seed {drawn}: expected 0 to 2^63 - 1")
-    import asyncio
-
-    from corgi.lab.chaos.conductor import ChaosOptions
-    from corgi.lab.chaos.namespaces import chosen
-
     options = ChaosOptions(
         folder=(dir or Path(f"corgi-chaos-{drawn}")).absolute(),
         seed=drawn,
@@ -131,9 +128,6 @@ def chaos(
 
 
 def _kinds(faults: str) -> tuple[str, ...]:
-    from corgi.lab.chaos.faults import KINDS
-    from corgi.lab.chaos.lasting_kinds import LASTING_KINDS
-
     names: list[str] = []
     for name in filter(None, map(str.strip, faults.split(","))):
         names += LASTING_KINDS if name == "lasting" else [name]
@@ -141,10 +135,6 @@ def _kinds(faults: str) -> tuple[str, ...]:
 
 
 async def _run(options: ChaosOptions) -> Run:
-    import asyncio
-
-    from corgi.lab.chaos.conductor import run_chaos
-
     stop = asyncio.Event()
     began = time.monotonic()
     with _signals(stop):
@@ -154,8 +144,6 @@ async def _run(options: ChaosOptions) -> Run:
 @contextlib.contextmanager
 def _signals(stop: asyncio.Event) -> Iterator[None]:
     """Make the first signal end the faults, and the second cancel the run."""
-    import asyncio
-
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None
@@ -178,10 +166,6 @@ def _signals(stop: asyncio.Event) -> Iterator[None]:
 
 
 def _report(run: Run, output: str) -> int:
-    from corgi.lab.chaos.conductor import remove_data
-    from corgi.lab.chaos.report import described, figures
-    from corgi.lab.chaos.timeline import timeline
-
     report = described(run)
     folder = run.options.folder
     (folder / "report.json").write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
@@ -204,8 +188,6 @@ def _mb(kind: KindFigures) -> str:
 
 
 def _show(run: Run, kinds: list[KindFigures]) -> None:
-    from corgi.cli.harnesses.check import show
-
     print_table(
         ("fault", ">times", ">write gap ms", ">longest", ">leaderships", ">rejoined in s", ">MB received"),
         [

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.input_files import open_source
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import printable, say
-
-if TYPE_CHECKING:
-    from corgi.lab.history.model import History
-    from corgi.lab.history.verdicts import Verdict
+lazy from corgi.lab.history.loading import read_history, without_collector
+lazy from corgi.lab.history.model import History, Limits
+lazy from corgi.lab.history.pauses import partition_pauses
+lazy from corgi.lab.history.verdicts import Verdict, verify
 
 PROGRESS_S = 5.0
 
@@ -57,10 +57,6 @@ def check(
     skip
         Comma-separated checks to skip, for guarantees that the broker does not make.
     """
-    from corgi.lab.history.loading import read_history, without_collector
-    from corgi.lab.history.model import Limits
-    from corgi.lab.history.verdicts import verify
-
     for name, value in (("--write-gap-ms", write_gap_ms), ("--settle", settle)):
         if value is not None and not 0 < value <= 86_400_000:
             raise CorgiError("invalid-argument", f"{name} {value}: expected more than 0, and at most a day")
@@ -78,8 +74,6 @@ def check(
 
 def described(history: History, verdicts: list[Verdict]) -> dict[str, Any]:
     """Build the JSON report."""
-    from corgi.lab.history.pauses import partition_pauses
-
     return {
         "ok": all(verdict.good for verdict in verdicts),
         "operations": history.operations(),

@@ -7,7 +7,8 @@ import sys
 import time
 from collections import Counter, defaultdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy from dataclasses import replace
 
 from cyclopts import Parameter
 
@@ -15,9 +16,12 @@ from corgi.base.errors import CorgiError
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.lab.sim.campaign import SeedOutcome, Task
+lazy from corgi.lab.sim.campaign import JOBS_MAX, Campaign, SeedOutcome, Task
+lazy from corgi.lab.sim.clients.queue_features import FEATURES
+lazy from corgi.lab.sim.faults import KINDS
+lazy from corgi.lab.sim.focus import ALL, FOCUSES
+lazy from corgi.lab.sim.mutants import MUTANTS
+lazy from corgi.lab.sim.run import Options
 
 SEEDS_MAX = 10_000_000
 DEFAULT_SEEDS = 10
@@ -135,8 +139,6 @@ def sim(
     keep_going
         Do not stop at the first failure.
     """
-    from corgi.lab.sim.campaign import Campaign
-
     count = seeds if seeds is not None else DEFAULT_SEEDS if seed is None else 1
     first = secrets.randbelow(2**32) if seed is None else seed
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
@@ -160,8 +162,6 @@ def sim(
 
 
 def _check(seeds: int, first: int, jobs: int) -> None:
-    from corgi.lab.sim.campaign import JOBS_MAX
-
     if not 1 <= seeds <= SEEDS_MAX:
         raise CorgiError("invalid-argument", f"--seeds {seeds}: expected 1 to {SEEDS_MAX}")
     if not 0 <= first < 2**63:
@@ -171,8 +171,6 @@ def _check(seeds: int, first: int, jobs: int) -> None:
 
 
 def _queue_features(text: str) -> tuple[str, ...] | None:
-    from corgi.lab.sim.clients.queue_features import FEATURES
-
     if text in ("", "none"):
         return () if text else None
     names = tuple(name.strip() for name in text.split(","))
@@ -185,14 +183,6 @@ def _queue_features(text: str) -> tuple[str, ...] | None:
 
 def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Task:
     """Build the task for each seed: the mutant's options, or the defaults, overridden by the flags."""
-    from dataclasses import replace
-
-    from corgi.lab.sim.campaign import Task
-    from corgi.lab.sim.faults import KINDS
-    from corgi.lab.sim.focus import ALL, FOCUSES
-    from corgi.lab.sim.mutants import MUTANTS
-    from corgi.lab.sim.run import Options
-
     if asked["nodes"] is not None and not 1 <= asked["nodes"] <= 9:
         raise CorgiError("invalid-argument", f"--nodes {asked['nodes']}: expected 1 to 9")
     if mutant and mutant not in MUTANTS:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Literal
 
+lazy from corgi.cli.main import build
+
 
 def completion(shell: Literal["bash", "zsh", "fish"], /) -> None:
     """Print a completion script.
@@ -15,6 +17,4 @@ def completion(shell: Literal["bash", "zsh", "fish"], /) -> None:
     shell
         The target shell.
     """
-    from corgi.cli.main import build
-
     print(build().generate_completion(shell=shell))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 from cyclopts import App
 
@@ -13,11 +12,11 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.cli.jobs.app_patches import Patch
-    from corgi.client.app.app import App as CorgiApp
-    from corgi.client.app.declarations import Difference
+lazy from corgi.cli.jobs.app_patches import Patch, patches_of
+lazy from corgi.client.app.app import App as CorgiApp
+lazy from corgi.client.app.declarations import Difference, differences_of, override, resolve_all
+lazy from corgi.client.worker.command import check_path
+lazy from corgi.client.worker.loading import find
 
 FIELDS = ("topic", "subject", "state", "stored", "declared", "command")
 
@@ -90,10 +89,6 @@ def apply(path: str, /, *, cluster: ClusterOption = None, output: OutputOption =
 
 
 def _load(path: str) -> CorgiApp:
-    from corgi.client.app.app import App as CorgiApp
-    from corgi.client.worker.command import check_path
-    from corgi.client.worker.loading import find
-
     check_path(path)
     found = find(path)
     if not isinstance(found, CorgiApp):
@@ -102,9 +97,6 @@ def _load(path: str) -> CorgiApp:
 
 
 async def _check(found: CorgiApp, cluster: str | None) -> tuple[list[Difference], list[Patch]]:
-    from corgi.cli.jobs.app_patches import patches_of
-    from corgi.client.app.declarations import differences_of
-
     declarations = [function._declaration for function in found.functions.values()]
     async with connected(cluster) if cluster or found._connection is None else found._connection as mq:
         return await differences_of(mq, declarations, app=found.name), await patches_of(mq, found)
@@ -112,8 +104,6 @@ async def _check(found: CorgiApp, cluster: str | None) -> tuple[list[Difference]
 
 async def _apply(found: CorgiApp, cluster: str | None) -> tuple[list[Difference], list[Difference]]:
     """Return the differences that were resolved, and the others."""
-    from corgi.client.app.declarations import differences_of, override, resolve_all
-
     declarations = [function._declaration for function in found.functions.values()]
     async with connected(cluster) if cluster or found._connection is None else found._connection as mq:
         differences = await differences_of(mq, declarations, app=found.name)

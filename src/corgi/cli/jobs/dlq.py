@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import Annotated, Any, cast
+lazy import json
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 from cyclopts import App, Parameter
 
@@ -13,11 +15,8 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.message_format import as_json, iso
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import one_line, plural, printable, say
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from corgi import DeadLetter, DeadLetters, Resolution
+lazy from corgi import DeadLetter, DeadLetters, Resolution
+lazy from corgi.client.admin.dead_letters import LetterIds, selected_letters
 
 app = App(
     name="dlq",
@@ -71,8 +70,6 @@ class _Filter:
     """Selects the letters that match all of --id, --kind and --error, and remembers the IDs that it has seen."""
 
     def __init__(self, ids: list[str] | None, kind: str | None, error: str | None) -> None:
-        from corgi.client.admin.dead_letters import LetterIds
-
         if error == "":
             raise CorgiError("invalid-argument", "--error is empty", hint="omit it to select all dead letters")
         self._ids, self._kind, self._error = LetterIds.of(ids) if ids else None, kind, error
@@ -83,8 +80,6 @@ class _Filter:
 
     def among(self, letters: DeadLetters) -> AsyncIterator[DeadLetter]:
         """Yield the unresolved letters that match."""
-        from corgi.client.admin.dead_letters import selected_letters
-
         return selected_letters(letters, self.select)
 
     def matches(self, letter: DeadLetter) -> bool:
@@ -373,8 +368,6 @@ def _attempts(letter: DeadLetter) -> str:
 
 
 def _document(letter: DeadLetter) -> dict[str, Any]:
-    import json
-
     origin = letter.origin
     return {
         "partition": letter.partition,

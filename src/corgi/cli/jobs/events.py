@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import Annotated, Any, cast
 
 from cyclopts import Parameter
 
@@ -14,9 +14,8 @@ from corgi.cli.jobs.trace import event_document, event_line
 from corgi.cli.messages.sub import start_of
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.client.trace.model import TraceEvent, TracePlace
+lazy from corgi.base.topics.topic_settings import ParsedSettings
+lazy from corgi.client.trace.model import TraceEvent, TracePlace
 
 
 def events(
@@ -67,8 +66,6 @@ def events(
 
     async def work() -> None:
         nonlocal shown
-        from corgi.base.topics.topic_settings import ParsedSettings
-
         async with connected(cluster) as mq:
             if topic is not None and not ParsedSettings.of((await mq.topics.describe(topic)).config).queues:
                 say(f"{topic} has no queues: except in share groups, its only events are failed and dead")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
@@ -18,11 +18,10 @@ from corgi.cli.jobs.queue_controls import ConsumerGroupOption, GroupOption, Queu
 from corgi.cli.messages.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import one_line, plural, printable, say
-
-if TYPE_CHECKING:
-    from corgi.client.admin.jobs import Cancellation, Job
-    from corgi.client.corgi import Corgi
-    from corgi.client.pages import Page
+lazy from corgi.client.admin.jobs import Cancellation, Job
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.pages import Page
+lazy from corgi.client.results.snapshots import cancel_or_refuse
 
 app = App(
     name="job",
@@ -243,8 +242,6 @@ def run_now(
 
 
 def _cancel_submitted(job: str, cluster: str | None, output: str) -> int:
-    from corgi.client.results.snapshots import cancel_or_refuse
-
     call(cluster, lambda mq: cancel_or_refuse(mq.job(job)))
     report_done(output, {"id": job}, f"cancelled {job}")
     return Exit.OK

@@ -8,9 +8,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import asyncio
 
 from cyclopts import Parameter
+lazy import msgspec
 
 from corgi.base.errors import CorgiError, reworded, write_error
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX
@@ -20,11 +22,17 @@ from corgi.cli.messages.input_files import STDIN, unreadable
 from corgi.cli.messages.message_format import bytes_field, harmless
 from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
 from corgi.cli.terminal import one_line, say
-
-if TYPE_CHECKING:
-    from corgi.client.flows.listing import JobStep
-    from corgi.client.results.job import SubmittedJob
-    from corgi.client.results.snapshots import JobSnapshot
+lazy from corgi.cli.messages.pub import parse_header
+lazy from corgi.client.arguments import seconds
+lazy from corgi.client.flows.listing import JobStep
+lazy from corgi.client.results.job import SubmittedJob
+lazy from corgi.client.results.snapshots import (
+    JobSnapshot,
+    await_snapshot,
+    notable_children,
+    send_or_refuse,
+    snapshot_of,
+)
 
 CHILDREN_SHOWN = 20  # of each call, in a table
 WaitOption = Annotated[
@@ -84,8 +92,6 @@ def submit(
     name
         Name the job, so that TOPIC~name=NAME is its ID. If a job has the name, use that one.
     """
-    from corgi.cli.messages.pub import parse_header
-
     if file is not None and value is not None:
         raise CorgiError("invalid-argument", "give either a file or --value, not both")
     wait_s = _wait_s(wait)
@@ -192,10 +198,6 @@ def send(
     dedup_id
         A repeated ID counts once.
     """
-    import msgspec
-
-    from corgi.client.results.snapshots import send_or_refuse
-
     try:
         decoded = msgspec.json.decode(os.fsencode(value))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -225,10 +227,6 @@ async def _follow_submitted(job: SubmittedJob[bytes], wait_s: float) -> JobSnaps
 
 async def _follow(job: SubmittedJob[bytes], wait_s: float) -> JobSnapshot:
     """Report the job's progress until it has ended, or the wait is over."""
-    import asyncio
-
-    from corgi.client.results.snapshots import await_snapshot, snapshot_of
-
     if wait_s:
         was_seen = False
         with suppress(TimeoutError):
@@ -242,8 +240,6 @@ async def _follow(job: SubmittedJob[bytes], wait_s: float) -> JobSnapshot:
 
 
 def _wait_s(wait: str | None) -> float:
-    from corgi.client.arguments import seconds
-
     return 0.0 if wait is None else seconds(wait, "--wait", zero=True)
 
 
@@ -290,8 +286,6 @@ def _fields(snapshot: JobSnapshot) -> dict[str, str]:
 
 
 def _step_rows(step: JobStep) -> Iterator[tuple[str, ...]]:
-    from corgi.client.results.snapshots import notable_children
-
     due = f"until {_time(step.due)}" if step.due and step.state == "waiting" else ""
     yield step.name, step.kind, step.state, _time(step.started), _time(step.ended), one_line(step.error) or due
     for position, child in notable_children(step, CHILDREN_SHOWN):
@@ -306,8 +300,6 @@ def _time(time: datetime | None) -> str:
 
 
 def _document(snapshot: JobSnapshot) -> dict[str, Any]:
-    import msgspec
-
     current = snapshot.status
     document = {"id": snapshot.id, "state": current.state, "ended": current.ended, "error": current.error}
     document |= {"progress": current.progress, **bytes_field("result", snapshot.result)}

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import sys
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import asyncio
+lazy import json
+lazy from collections.abc import Iterable, Sequence
 
 from cyclopts import App, Parameter
 
@@ -17,12 +20,9 @@ from corgi.cli.jobs.queue_controls import GroupOption, QueueTopicArgument, Topic
 from corgi.cli.messages.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table, report_done, table_in_place
 from corgi.cli.terminal import plural, printable, say
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from corgi.client.admin.queues import QueueDescription, QueueRates
-    from corgi.client.messages import Message
+lazy from corgi.client.admin.queues import QueueDescription, QueueRates
+lazy from corgi.client.arguments import seconds
+lazy from corgi.client.messages import Message
 
 app = App(
     name="queue",
@@ -116,14 +116,10 @@ def top(
     once
         Print once and exit. This is the default for a table that is not written to a terminal.
     """
-    from corgi.client.arguments import seconds
-
     pause_s = seconds(every, "--every")
     live = output == "table" and sys.stdout.isatty() and not once
 
     async def work() -> None:
-        import asyncio
-
         async with connected(cluster) as mq:
             with table_in_place() if live else nullcontext(print_rates) as show:
                 while True:
@@ -209,8 +205,6 @@ def peek(
 
     messages = run(work())
     if output == "json":
-        import json
-
         print_json([json.loads(as_json(message)) for message in messages])
     elif not messages:
         say(f"consumer group {group} has settled all messages of {key}")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy from collections.abc import Awaitable, Callable
 
 from cyclopts import Parameter
 
@@ -12,12 +13,9 @@ from corgi.cli.consumers.group_names import connected_for_group
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import printable, say
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from corgi.client.admin.queue_controls import QueueControls, QueueStats
-    from corgi.client.corgi import Corgi
+lazy from corgi.client.admin.queue_controls import QueueControls, QueueStats
+lazy from corgi.client.admin.queues import checked_stats, pause_check
+lazy from corgi.client.corgi import Corgi
 
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 COUNTS = ("ready", "running", "retrying", "waiting", "delayed", "dead")
@@ -41,7 +39,6 @@ def stats(
     group
         The consumer group. It need not exist yet.
     """
-    from corgi.client.admin.queues import checked_stats
 
     async def work() -> tuple[QueueStats, bool]:
         async with connected_for_group(cluster, group) as mq:
@@ -166,7 +163,6 @@ def call_with_pauses[T](
     cluster: str | None, topic: str, group: str, query: Callable[[Corgi], Awaitable[T]]
 ) -> tuple[T, Callable[[bytes | None], bool]]:
     """Return the result of a query, and a test of whether a key is paused."""
-    from corgi.client.admin.queues import pause_check
 
     async def work() -> tuple[T, Callable[[bytes | None], bool]]:
         async with connected_for_group(cluster, group) as mq:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import json
 
 from cyclopts import Parameter
 
@@ -14,9 +15,9 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.message_format import as_json
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import one_line, say
-
-if TYPE_CHECKING:
-    from corgi.client.trace.model import MessageTrace, TraceEvent
+lazy from corgi.cli.messages.sub import start_of
+lazy from corgi.client.arguments import as_datetime
+lazy from corgi.client.trace.model import MessageTrace, TraceEvent
 
 _NO_MESSAGE = (
     "no matching message; --since looks further back, and --include-timers finds delayed messages. "
@@ -111,8 +112,6 @@ def trace(
 
 
 def _time(text: str, option: str) -> datetime:
-    from corgi.cli.messages.sub import start_of
-
     found = start_of(text, option)
     if not isinstance(found, datetime):
         raise CorgiError("invalid-argument", f"{option} {text} is not a time", hint="use a duration, such as 10m or 2h")
@@ -127,8 +126,6 @@ def _location(at: str) -> tuple[int, int]:
 
 
 def _document(one: MessageTrace) -> dict[str, Any]:
-    import json
-
     return {
         "message": json.loads(as_json(one.message)),
         "events": [
@@ -176,15 +173,11 @@ def _formatted(one: MessageTrace) -> str:
 
 def event_line(event: TraceEvent, width: int = 0) -> str:
     """Format an event as one line. ``width`` is that of the consumer group column."""
-    from corgi.client.arguments import as_datetime
-
     time = as_datetime(event.timestamp).astimezone().strftime("%m-%d %H:%M:%S.%f")[:-3]
     return f"{time}  {one_line(event.kind):9}  {one_line(event.group):{width}}  {_details(event)}".rstrip()
 
 
 def _details(event: TraceEvent) -> str:
-    from corgi.client.arguments import as_datetime
-
     parts = []
     if event.attempt:
         parts.append(f"attempt {event.attempt}" + (f": {one_line(event.text)}" if event.text else ""))

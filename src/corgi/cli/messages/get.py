@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
 
 from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.message_format import as_json, harmless
 from corgi.cli.output import OutputOption
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    pass
 
 
 def get(

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import IO, TYPE_CHECKING, cast, override
 
+lazy from xopen import xopen
+
 from corgi.base.errors import CorgiError
 from corgi.base.support.text import marked_encoding
 
@@ -88,8 +90,6 @@ class _ChunkReader(io.RawIOBase):
 
 
 def _converted(path: str, raw: io.FileIO, encoding: str | None) -> Iterator[bytes]:
-    from xopen import xopen
-
     try:
         _, pieces = _peek(_read_chunks(raw))
         # This stream has no name, so only its content decides whether it is compressed.

@@ -6,12 +6,10 @@ import base64
 import json
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from corgi.base.errors import CorgiError
-
-if TYPE_CHECKING:
-    from corgi.gateway.schemas.framing import Decoded
+lazy from corgi.gateway.schemas.framing import Decoded
 
 
 class Shown(Protocol):

@@ -10,7 +10,9 @@ import sys
 import threading
 import time
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
+lazy import asyncio
+lazy from collections.abc import Generator, Iterator
 
 from cyclopts import Parameter
 
@@ -23,15 +25,17 @@ from corgi.cli.messages.input_files import STDIN, check_encoding, unreadable
 from corgi.cli.messages.input_lines import KeyOf, key_reader, read_chunks
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import plural, say
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Generator, Iterator
-
-    from corgi.client.corgi import Corgi
-    from corgi.client.messages import Receipt
-    from corgi.client.publish.receipts import PendingReceipt
-    from corgi.client.publish.timers import Timer
+lazy from corgi.base.topics.topic_settings import ParsedSettings
+lazy from corgi.client.arguments import seconds, topic_name
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.messages import Receipt
+lazy from corgi.client.publish.gathering import Gatherer
+lazy from corgi.client.publish.job_options import job_headers
+lazy from corgi.client.publish.once import Fields, Once, publish_in_order
+lazy from corgi.client.publish.receipts import PendingReceipt
+lazy from corgi.client.publish.timers import Timer
+lazy from corgi.client.trace_context import with_current_trace
+lazy from corgi.client.transport.requests import route_of
 
 Acks = Literal["quorum", "leader", "none"]
 Codec = Literal["none", "lz4", "zstd", "gzip", "snappy"]
@@ -128,15 +132,11 @@ def pub(
     """
     headers = [parse_header(pair) for pair in header]
     if priority is not None or expires is not None:
-        from corgi.client.publish.job_options import job_headers
-
         headers = job_headers(headers, priority, expires)
     _check_file_exists(topic, file)
     check_encoding(encoding)
     key_of = key_reader(key=key, column=key_column, separator=separator)
     if delay is not None:
-        from corgi.client.arguments import seconds
-
         seconds(delay, "--delay")
         if acks != "quorum" or compression != "none":
             raise CorgiError("invalid-argument", "--delay requires --acks quorum and no --compression")
@@ -148,8 +148,6 @@ def pub(
         async with connected(cluster, compression=compression) as mq:
             csv = None if key_column is None else CsvFormat(key_column, separator)
             if priority is not None or expires is not None:
-                from corgi.base.topics.topic_settings import ParsedSettings
-
                 settings = ParsedSettings.of((await mq.topics.describe(topic)).config)
                 check_job_options(topic, settings, priority, expires=expires is not None)
             await publisher.run(mq, read_chunks(file, csv=csv, encoding=encoding))
@@ -201,8 +199,6 @@ class _Publisher:
         acks: Acks,
         delay: str | None,
     ) -> None:
-        import asyncio
-
         self._topic = topic
         self._key_of = key_of
         self._partition = partition
@@ -242,8 +238,6 @@ class _Publisher:
 
     async def run(self, mq: Corgi, chunks: Iterator[list[bytes]]) -> None:
         """Publish until the input ends. Raises the first publish error, even while waiting for input."""
-        import asyncio
-
         reader = _Reader(chunks)
         try:
             await self._publish_all(mq, reader)
@@ -254,8 +248,6 @@ class _Publisher:
             raise
 
     async def _publish_all(self, mq: Corgi, reader: _Reader) -> None:
-        import asyncio
-
         number = 1
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -306,8 +298,6 @@ class _Publisher:
                 await self._publish_unsent(mq)
             return
         if self._delay is not None or self.once:
-            import asyncio
-
             if len(self._open) >= (1 if self.once else PENDING_TIMERS_MAX):  # named timers could overtake
                 await self._open[0][0]
                 self._collect()
@@ -342,12 +332,6 @@ class _Publisher:
         """Publish the deduplicated lines that have been read, and wait for them, so that later ones cannot overtake."""
         if not self._unsent:
             return
-        from corgi.client.arguments import topic_name
-        from corgi.client.publish.gathering import Gatherer
-        from corgi.client.publish.once import Fields, Once, publish_in_order
-        from corgi.client.trace_context import with_current_trace
-        from corgi.client.transport.requests import route_of
-
         lines, self._unsent = self._unsent, []
         headers = with_current_trace(self._headers) or ()
         messages: list[tuple[Fields, Once]] = []
@@ -405,8 +389,6 @@ class _PendingTimer:
 
     @classmethod
     def ended(cls, outcome: Timer | Receipt | CorgiError) -> _PendingTimer:
-        import asyncio
-
         future: asyncio.Future[Timer | Receipt] = asyncio.Future()
         if isinstance(outcome, CorgiError):
             future.set_exception(outcome)
@@ -441,8 +423,6 @@ def _is_stored(pending: PendingReceipt | _PendingTimer) -> bool:
 
 
 def _may_be_stored(pending: PendingReceipt | _PendingTimer) -> bool:
-    import asyncio
-
     try:
         return not pending.done or pending.result() is not None
     except CorgiError as error:
@@ -455,8 +435,6 @@ class _Reader:
     """Reads chunks in a daemon thread, because a read from stdin may block forever."""
 
     def __init__(self, chunks: Iterator[list[bytes]]) -> None:
-        import asyncio
-
         self._chunks = chunks
         self._loop = asyncio.get_running_loop()
         self._read: asyncio.Queue[list[bytes] | CorgiError | None] = asyncio.Queue()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
@@ -11,9 +11,8 @@ from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.client.admin.schedules import Schedule
+lazy from corgi.cli.messages.pub import parse_header
+lazy from corgi.client.admin.schedules import Schedule
 
 app = App(
     name="schedule",
@@ -71,8 +70,6 @@ def put(
     priority
         The message's priority, in a topic that has priorities.
     """
-    from corgi.cli.messages.pub import parse_header
-
     headers = [parse_header(one) for one in header or ()]
 
     async def work() -> Schedule:

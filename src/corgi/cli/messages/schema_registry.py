@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
 
-if TYPE_CHECKING:
-    from corgi.gateway.schemas.decoder import Decoder
+lazy from corgi.gateway.schemas.decoder import Decoder
 
 RegistryOption = Annotated[
     str | None,
@@ -23,6 +22,4 @@ def decoder_for(url: str | None) -> Decoder | None:
     """Return a decoder if there is a registry. It starts nothing until it is used. Raises "invalid-argument"."""
     if not url:
         return None
-    from corgi.gateway.schemas.decoder import Decoder
-
     return Decoder(url)

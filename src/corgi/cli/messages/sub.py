@@ -6,7 +6,8 @@ import contextlib
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
+lazy import asyncio
 
 from cyclopts import Parameter
 
@@ -17,14 +18,13 @@ from corgi.cli.messages.message_format import PLACEHOLDERS, Shown, as_json, comp
 from corgi.cli.messages.schema_registry import RegistryOption, decoder_for
 from corgi.cli.output import OutputOption
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.client.arguments import StartAt
-    from corgi.client.consume.delivered import Delivered
-    from corgi.client.corgi import Corgi
-    from corgi.client.messages import Message
-    from corgi.gateway.schemas.decoder import Decoder
-    from corgi.gateway.schemas.framing import Decoded
+lazy from corgi.client.arguments import StartAt, seconds_in
+lazy from corgi.client.consume.delivered import Delivered
+lazy from corgi.client.consume.source import AttemptWithdrawn
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.messages import Message
+lazy from corgi.gateway.schemas.decoder import Decoder
+lazy from corgi.gateway.schemas.framing import Decoded
 
 REASONS_MAX = 100
 _FORMAT_HELP = "Placeholders: " + ", ".join(f"%{letter} {meaning}" for letter, (meaning, _) in PLACEHOLDERS.items())
@@ -129,8 +129,6 @@ class _Printer:
     async def lines(self, batch: Sequence[Message[bytes]]) -> list[bytes]:
         if self._decoder is None:
             return list(map(self._show or as_json, batch))
-        import asyncio
-
         decoded = await asyncio.to_thread(self._decoder.decode, [data for m in batch for data in (m.key, m.value)])
         if self._show is None:
             return [as_json(message, decoded) for message in batch]
@@ -193,10 +191,6 @@ class _Reader:
 
     async def consume(self, mq: Corgi, topic: str, start: StartAt, group: str, concurrency: int) -> None:
         """Read as a member of a consumer group."""
-        import asyncio
-
-        from corgi.client.consume.source import AttemptWithdrawn
-
         stop = asyncio.Event()
 
         async def show(message: Delivered[bytes]) -> None:
@@ -256,8 +250,6 @@ def start_of(text: str, option: str = "--start") -> StartAt:
 
 
 def _ago(text: str, option: str) -> datetime:
-    from corgi.client.arguments import seconds_in
-
     try:
         ago_s = seconds_in(text, option)
     except CorgiError:

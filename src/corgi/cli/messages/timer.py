@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from cyclopts import App
 
 from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    pass
 
 app = App(
     name="timer",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
@@ -12,11 +12,10 @@ from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import is_declined, plural, say
-
-if TYPE_CHECKING:
-    from corgi import Corgi, StoredSize
-    from corgi.base.topics.queue_parts import QueuePart
-    from corgi.client.messages import PartitionDescription, TopicDescription
+lazy from corgi import Corgi, StoredSize
+lazy from corgi.base.topics.queue_parts import ExistingParts, QueuePart
+lazy from corgi.client.admin.stored_sizes import largest_first
+lazy from corgi.client.messages import PartitionDescription, TopicDescription
 
 app = App(
     name="topic",
@@ -150,7 +149,6 @@ def list_(
     sort
         size lists the topics with the most bytes on disk first.
     """
-    from corgi.client.admin.stored_sizes import largest_first
 
     async def work(mq: Corgi) -> tuple[list[TopicDescription], dict[str, StoredSize]]:
         topics = await mq.topics.list(system=system)
@@ -378,8 +376,6 @@ def document(topic: TopicDescription, *, offsets: bool = False) -> dict[str, Any
 
 async def _describe(mq: Corgi, name: str) -> tuple[TopicDescription, list[QueuePart], dict[str, StoredSize]]:
     """Return a topic, those of its parts that the user may see, and the sizes of all of them."""
-    from corgi.base.topics.queue_parts import ExistingParts
-
     topic = await mq.topics.describe(name)
     topics = {one.name: one for one in await mq.topics.list()}
     parts = ExistingParts(topics).of(name, topic.config)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import App, Parameter
 
@@ -11,9 +11,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.client.publish.prepared import OpenTransaction
+lazy from corgi.client.publish.prepared import OpenTransaction
 
 app = App(
     name="tx",

@@ -6,9 +6,11 @@ import shlex
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
+lazy import asyncio
 
 from cyclopts import App, Parameter
+lazy import msgspec
 
 from corgi.base import levels
 from corgi.base.cluster.address import KAFKA_PORT
@@ -25,11 +27,15 @@ from corgi.cli.terminal import format_bytes, format_duration, plural, say
 from corgi.client.admin.health import linked_nodes, survey_level
 from corgi.server import systemd
 from corgi.server.layout import CONFIG_FOLDER, METRICS_PORT
-
-if TYPE_CHECKING:
-    from corgi.client.admin.nodes import Plan
-    from corgi.client.corgi import Corgi
-    from corgi.client.messages import NodeDescription
+lazy from corgi.client.admin.nodes import Plan
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.messages import NodeDescription
+lazy from corgi.client.transport.write_calls import write_call
+lazy from corgi.gateway.sqs.keys import add_key
+lazy from corgi.server.cluster_folder import ADMIN
+lazy from corgi.server.example import new_cluster_id
+lazy from corgi.server.machine_files import Site
+lazy from corgi.server.provisioning import check_host, create_cluster, parse_machine
 
 RISE_S = 10.0  # how long --raise waits for all Paxos groups
 POLL_S = 0.05
@@ -97,12 +103,6 @@ def init(
     program
         The path of the corgi command on the machines.
     """
-    from corgi.gateway.sqs.keys import add_key
-    from corgi.server.cluster_folder import ADMIN
-    from corgi.server.example import new_cluster_id
-    from corgi.server.machine_files import Site
-    from corgi.server.provisioning import check_host, create_cluster, parse_machine
-
     machines = [parse_machine(part, what="--nodes") for part in nodes.split(",") if part.strip()]
     if relative := [path for path in (data, config_dir, program) if not path.startswith("/")]:
         raise CorgiError("invalid-argument", f"the paths on the machines must be absolute, not {relative[0]!r}")
@@ -159,7 +159,6 @@ def plan(
     drain
         Plan as if this node were being drained. Repeatable.
     """
-    import msgspec
 
     async def work() -> Plan:
         async with connected(cluster) as mq:
@@ -237,7 +236,6 @@ def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, outp
     count
         1 to 8. Three replicas tolerate one failed node, five tolerate two.
     """
-    from corgi.client.transport.write_calls import write_call
 
     @write_call
     async def work() -> Plan:
@@ -349,8 +347,6 @@ def level(
     gone
         With --raise: do not wait for this permanently lost node. Repeatable.
     """
-    from corgi.client.transport.write_calls import write_call
-
     if gone and not raise_:
         raise CorgiError("invalid-argument", "--gone requires --raise", hint="add --raise")
 
@@ -374,8 +370,6 @@ def level(
 
 async def _raise(mq: Corgi, nodes: Sequence[NodeDescription], gone: tuple[int, ...]) -> None:
     """Raise the level and wait up to RISE_S for all Paxos groups to apply it."""
-    import asyncio
-
     unknown = set(gone) - {node.node for node in nodes}
     if unknown:
         raise CorgiError("invalid-argument", f"node {min(unknown)} is not a member of this cluster")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import App, Parameter
 
@@ -12,9 +12,7 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.operations.cluster_tls import FOLDER
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.gateway.sqs.keys import GatewayKey
+lazy from corgi.gateway.sqs.keys import GatewayKey, add_key, read_keys, remove_key
 
 FILE = FOLDER / "gateway.keys"
 FileOption = Annotated[Path, Parameter(name="--gateway-keys", help="The key file that the gateways share.")]
@@ -35,8 +33,6 @@ def list_(*, file: FileOption = FILE, output: OutputOption = "table") -> int:
 
     JSON: [{"id", "issues"}]
     """
-    from corgi.gateway.sqs.keys import read_keys
-
     return _show(read_keys(file), output)
 
 
@@ -50,8 +46,6 @@ def add(*, file: FileOption = FILE, output: OutputOption = "table") -> int:
 
     JSON: as for corgi cluster gateway-keys list
     """
-    from corgi.gateway.sqs.keys import add_key
-
     keys = add_key(file)
     say(f"added the key {keys[-1].id}; copy {file} to every gateway before you create access keys")
     return _show(keys, output)
@@ -70,8 +64,6 @@ def remove(key_id: str, /, *, file: FileOption = FILE, output: OutputOption = "t
     key_id
         The ID, as shown by corgi cluster gateway-keys list.
     """
-    from corgi.gateway.sqs.keys import remove_key
-
     keys = remove_key(file, key_id)
     say(f"removed the key {key_id}; copy {file} to every gateway")
     return _show(keys, output)

@@ -13,6 +13,9 @@ from cyclopts import Parameter
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_bytes, plural, say
+lazy from corgi.server.config import check, gather
+lazy from corgi.server.joining import remembered
+lazy from corgi.server.rebuild import recover as recover_folder
 
 
 def recover(
@@ -45,9 +48,6 @@ def recover(
     accept_loss
         Rebuild the folder, giving up what no survivor has. Its old contents move to a subfolder.
     """
-    from corgi.server.config import check, gather
-    from corgi.server.joining import remembered
-    from corgi.server.rebuild import recover as recover_folder
 
     def accept(report: dict[str, Any]) -> bool:
         if output != "json":

@@ -10,6 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
+lazy from corgi.client.transport.write_calls import write_call
 
 Change = Annotated[str, Parameter(help="KEY=VALUE. An empty value selects the default.")]
 
@@ -28,8 +29,6 @@ def settings(*changes: Change, cluster: ClusterOption = None, output: OutputOpti
     JSON: {"retention_ms", "retention_bytes", "transaction_timeout_max_ms", "offset_expiry_ms",
     "transactional_id_expiry_ms"}
     """
-    from corgi.client.transport.write_calls import write_call
-
     wanted: dict[str, str | None] = {}
     for change in changes:
         key, equals, value = change.partition("=")

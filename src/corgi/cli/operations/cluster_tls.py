@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
@@ -18,10 +18,13 @@ from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
 from corgi.cli.terminal import format_duration, plural, printable, say
-
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
-    from corgi.server.cluster_folder import ClusterFolder
+lazy from corgi.client.admin.health import linked_nodes
+lazy from corgi.client.admin.tls_report import check_tls
+lazy from corgi.client.arguments import seconds
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.server.cluster_folder import ADMIN, ClusterFolder, other_cluster_folders
+lazy from corgi.server.machine_files import Site
+lazy from corgi.server.provisioning import certify_cluster, check_host
 
 FOLDER = Path("corgi-cluster")
 VALID_DAYS_MAX = 3650
@@ -55,8 +58,6 @@ def check(*, ca: Path | None = None, cluster: ClusterOption = None, output: Outp
     ca
         The folder that corgi cluster init created. Also exit with 3 until every node uses its current files.
     """
-    from corgi.client.admin.tls_report import check_tls
-
     differences = None if ca is None else open_cluster_folder(ca).differences
     report = call(cluster, lambda mq: check_tls(mq, differences))
     if output == "json":
@@ -99,11 +100,6 @@ def init(
     folder
         The folder to create.
     """
-    from corgi.client.admin.tls_report import check_tls
-    from corgi.server.cluster_folder import ADMIN
-    from corgi.server.machine_files import Site
-    from corgi.server.provisioning import certify_cluster, check_host
-
     hosts, lifetime = tuple(check_host(host, what="--extra-host") for host in extra_hosts), validity(valid)
 
     async def work() -> tuple[Site, dict[int, tuple[str, str]]]:
@@ -187,8 +183,6 @@ def gateway(
     hosts
         A name or IP address at which clients reach the gateway. Repeatable.
     """
-    from corgi.server.provisioning import check_host
-
     names = [check_host(host, what="--host") for host in hosts]
     folder = open_cluster_folder(ca).issue_gateway(names, validity(valid))
     print_value(output, {"folder": str(folder)}, folder)
@@ -230,8 +224,6 @@ def renew(
 @asynccontextmanager
 async def _connected_for(folder: ClusterFolder, cluster: str | None) -> AsyncIterator[Corgi]:
     """Connect to the folder's cluster, and update the folder's addresses. Raises CorgiError."""
-    from corgi.server.cluster_folder import ADMIN
-
     admin = (folder.path / ADMIN).absolute()
     async with connected(cluster, default_profile=str(admin) if cluster is None or admin.exists() else None) as mq:
         if mq.cluster != folder.site.cluster:
@@ -242,8 +234,6 @@ async def _connected_for(folder: ClusterFolder, cluster: str | None) -> AsyncIte
 
 async def _removed_names(folder: ClusterFolder, cluster: str | None) -> set[str]:
     """Return the certificate names of the cluster's removed nodes. Raises CorgiError."""
-    from corgi.client.admin.health import linked_nodes
-
     async with _connected_for(folder, cluster) as mq:
         await linked_nodes(mq)
         replies = await mq.nodes.tls()
@@ -291,8 +281,6 @@ async def node_addresses(mq: Corgi) -> dict[int, str]:
 
 def open_cluster_folder(path: Path) -> ClusterFolder:
     """Open the operator's folder. The import is deferred because ``cryptography`` loads slowly."""
-    from corgi.server.cluster_folder import ClusterFolder, other_cluster_folders
-
     is_default = path is FOLDER  # an equal path that was given with --ca is another object
     if is_default and (others := other_cluster_folders(path, os.environ.get("CORGI_PROFILE", ""))):
         what = f"{others[0]} has the CA of another cluster than {path}, and no --ca says which is meant"
@@ -302,8 +290,6 @@ def open_cluster_folder(path: Path) -> ClusterFolder:
 
 def validity(text: str) -> timedelta:
     """Parse the lifetime of certificates. Raises CorgiError "invalid-argument"."""
-    from corgi.client.arguments import seconds
-
     lifetime_s = seconds(text, "--valid")
     if not 0 < lifetime_s <= VALID_DAYS_MAX * 86_400:
         raise CorgiError("invalid-argument", f"--valid must be positive and at most {VALID_DAYS_MAX}d, not {text}")

@@ -7,7 +7,7 @@ import os
 import re
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import App, Parameter
 
@@ -17,9 +17,18 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.operations.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
 from corgi.cli.output import OutputOption, print_json, report_done
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.server.kubernetes.certificates import RunningCluster
+lazy import corgi
+lazy from corgi.client.arguments import seconds
+lazy from corgi.server.cluster_folder import ADMIN, CLIENT_CERT, CLIENT_KEY
+lazy from corgi.server.config import gather, warnings_of
+lazy from corgi.server.kubernetes import certificates
+lazy from corgi.server.kubernetes.certificates import SECRET_FOLDER, VALUES_FILE, RunningCluster
+lazy from corgi.server.kubernetes.pod_node import run_pod
+lazy from corgi.server.kubernetes.pods import PodConfig, Pods
+lazy from corgi.server.kubernetes.preflight import check_administrator, check_configuration
+lazy from corgi.server.kubernetes.resize import Resize
+lazy from corgi.server.kubernetes.rollout import await_safe_rollout
+lazy from corgi.server.provisioning import check_host
 
 _LOGIN_VARIABLES = ("CORGI_CERT_FILE", "CORGI_USER", "CORGI_TOKEN")
 
@@ -81,11 +90,6 @@ def init(
     node_ids
         The ids of that release's nodes, as corgi node list shows them, such as 1,2,3.
     """
-    from corgi.server.cluster_folder import ADMIN, CLIENT_CERT, CLIENT_KEY
-    from corgi.server.kubernetes import certificates
-    from corgi.server.kubernetes.certificates import SECRET_FOLDER, VALUES_FILE
-    from corgi.server.provisioning import check_host
-
     for host in extra_hosts:
         check_host(host.removeprefix("*."), what="--extra-host")
     hosts = [host.lower() for host in extra_hosts]
@@ -113,8 +117,6 @@ def init(
 
 
 def _running_cluster(cluster_id: str, node_ids: str) -> RunningCluster | None:
-    from corgi.server.kubernetes.certificates import RunningCluster
-
     if not cluster_id and not node_ids:
         return None
     if not re.fullmatch("[0-9a-f]{32}", cluster_id) or not re.fullmatch("[1-9][0-9]*(,[1-9][0-9]*)*", node_ids):
@@ -137,12 +139,6 @@ def run_(*, service: ServiceOption, output: OutputOption = "table") -> int:
 
     JSON, one line when the node is listening, as for corgi server.
     """
-    import corgi
-    from corgi.server.config import gather, warnings_of
-    from corgi.server.kubernetes.pod_node import run_pod
-    from corgi.server.kubernetes.pods import PodConfig
-    from corgi.server.kubernetes.preflight import check_administrator
-
     values, warnings = gather(None, os.environ, {})
     pod = PodConfig(values, service)
     for warning in [*warnings, *warnings_of(pod.current())]:
@@ -198,12 +194,6 @@ def before_upgrade(
     fixed_members
         The configuration has its own list of members, so drain nothing.
     """
-    from corgi.client.arguments import seconds
-    from corgi.server.kubernetes.pods import Pods
-    from corgi.server.kubernetes.preflight import check_configuration
-    from corgi.server.kubernetes.resize import Resize
-    from corgi.server.kubernetes.rollout import await_safe_rollout
-
     pods, timeout_s = Pods(service, nodes), seconds(timeout, "--timeout")
     say_once = functools.cache(say)
     if template and template == running_template:
@@ -232,10 +222,6 @@ def after_upgrade(
 
     JSON: {"nodes"}
     """
-    from corgi.client.arguments import seconds
-    from corgi.server.kubernetes.pods import Pods
-    from corgi.server.kubernetes.resize import Resize
-
     resize = Resize(Pods(service, nodes), connected, seconds(timeout, "--timeout"), functools.cache(say))
     run(resize.finish(), until_terminated=True)
     report_done(output, {"nodes": nodes}, f"all {nodes} pods are members of the cluster")

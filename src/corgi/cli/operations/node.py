@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy import asyncio
 
 from cyclopts import App, Parameter
 
@@ -16,11 +17,14 @@ from corgi.cli.operations.cluster_tls import FOLDER, CaOption, node_addresses, o
 from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
 from corgi.cli.terminal import printable, say
 from corgi.server.layout import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
-
-if TYPE_CHECKING:
-    from corgi.client.admin.nodes import ClusterNode
-    from corgi.client.admin.stop_check import StopCheck
-    from corgi.client.corgi import Corgi
+lazy from corgi.client.admin.nodes import ClusterNode
+lazy from corgi.client.admin.stop_check import StopCheck
+lazy from corgi.client.arguments import seconds
+lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.transport.write_calls import write_call
+lazy from corgi.server.backup.old_folders import deletion_blockers
+lazy from corgi.server.joining import join_by_invitation
+lazy from corgi.server.provisioning import parse_machine, write_invitation
 
 POLL_S = 0.2
 
@@ -83,13 +87,9 @@ def safe_to_stop(
     wait
         How long to wait for it to become safe, such as 90s or 5m.
     """
-    from corgi.client.arguments import seconds
-
     until = time.monotonic() + (seconds(wait, "--wait") if wait else 0)
 
     async def work() -> StopCheck:
-        import asyncio
-
         async with connected(cluster) as mq:
             while not (check := await mq.nodes.safe_to_stop(node, *more)) and time.monotonic() < until:  # noqa: ASYNC110 - polling
                 await asyncio.sleep(POLL_S)
@@ -122,8 +122,6 @@ def safe_to_delete(folder: Path, /, *, cluster: ClusterOption = None, output: Ou
     folder
         The data folder of a node, or its subfolder replaced-N.
     """
-    from corgi.server.backup.old_folders import deletion_blockers
-
     path = folder.resolve()
     reasons = call(cluster, lambda mq: deletion_blockers(mq, path))
     if output == "json":
@@ -240,8 +238,6 @@ def join(
     label
         The failure domain (machine, rack or zone). Default: the host name, or the label of the replaced node.
     """
-    from corgi.server.joining import join_by_invitation
-
     node = join_by_invitation(file, folder, data, label)
     text = f"joined as node {node}; start {folder / UNIT_FILE}, or run: corgi server --config {folder / CONFIG_FILE}"
     report_done(output, {"node": node, "config": str(folder / CONFIG_FILE)}, text)
@@ -266,8 +262,6 @@ def _invite(
         if file is not None or ca != FOLDER:
             raise CorgiError("invalid-argument", "--ca and --file require --host", hint="add --host HOST")
         return _print_token(run(token()), output)
-    from corgi.server.provisioning import parse_machine, write_invitation
-
     machine, folder = parse_machine(host, what="--host"), open_cluster_folder(ca)
     path = file or Path(f"{machine.host}.invite")
 
@@ -323,15 +317,10 @@ def drain(
     timeout
         How long to wait. The moves continue after a timeout.
     """
-    from corgi.client.arguments import seconds
-    from corgi.client.transport.write_calls import write_call
-
     until = time.monotonic() + seconds(timeout, "timeout")
 
     @write_call
     async def work() -> int:
-        import asyncio
-
         async with connected(cluster) as mq:
             await mq.nodes.drain(node, cancel=cancel, force=force)
             if not cancel and (await mq.nodes.plan()).paused:

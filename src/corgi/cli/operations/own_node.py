@@ -6,12 +6,10 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from corgi.cli.connection_options import GIVEN
-
-if TYPE_CHECKING:
-    from corgi.server.config import ServerConfig
+lazy from corgi.server.config import ServerConfig, check, gather
+lazy from corgi.server.relocation import relocated
 
 _LOGIN = {"cert": "CORGI_CERT_FILE", "user": "CORGI_USER", "token": "CORGI_TOKEN"}
 _SELECTION = ("CORGI_CLUSTER", "CORGI_PROFILE")
@@ -19,9 +17,6 @@ _SELECTION = ("CORGI_CLUSTER", "CORGI_PROFILE")
 
 def load_node(config: Path, data: Path | None = None) -> ServerConfig:
     """Return the configuration of a node, also of one that joined. Raises CorgiError "invalid-configuration"."""
-    from corgi.server.config import check, gather
-    from corgi.server.relocation import relocated
-
     values, _ = gather(config, os.environ, {"data": data and str(data)})
     return check(relocated(values, "", save=False))
 

@@ -7,6 +7,11 @@ import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
+lazy import asyncio
+lazy import platform
+lazy import zipfile
+
+lazy import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
@@ -14,6 +19,10 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.operations.own_node import has_login, load_node, reaching, selects_cluster
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import say
+lazy from corgi.cli.version_info import release_line
+lazy from corgi.client.admin.health import check_health
+lazy from corgi.server.config import KEYS, gather
+lazy from corgi.server.recovery import recovery_token
 
 REDACTED = "<redacted>"
 PART_S = 10.0
@@ -52,16 +61,10 @@ def support_bundle(
         Unless a cluster is selected, connect to this node. Write access to its data folder then takes the place
         of a login, but only on that node.
     """
-    import platform
-
-    from corgi.cli.version_info import release_line
-
     errors: dict[str, str] = {}
     system = {"corgi": release_line(), "python": platform.python_version(), "platform": platform.platform()}
     parts: dict[str, Any] = {"system": system | {"cpus": os.cpu_count()}}
     if config is not None:
-        from corgi.server.config import gather
-
         parts["config"] = redact(gather(config, os.environ, {})[0])
     try:
         with _target(cluster, config, errors) as target:
@@ -82,7 +85,6 @@ def support_bundle(
 
 def redact(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return configuration values with everything redacted that is not known to be public."""
-    from corgi.server.config import KEYS
 
     def shown(key: str, value: Any) -> Any:
         if key == "members" and isinstance(value, list):
@@ -96,8 +98,6 @@ def redact(values: Mapping[str, Any]) -> dict[str, Any]:
 @contextlib.contextmanager
 def _target(cluster: str | None, config: Path | None, errors: dict[str, str]) -> Iterator[str | None]:
     """Yield the cluster to connect to: the selected one, or else the node of the configuration."""
-    from corgi.server.recovery import recovery_token
-
     if config is None or selects_cluster(cluster):
         yield cluster
         return
@@ -112,10 +112,6 @@ def _target(cluster: str | None, config: Path | None, errors: dict[str, str]) ->
 
 
 async def _collect(cluster: ClusterOption, parts: dict[str, Any], errors: dict[str, str]) -> None:
-    import asyncio
-
-    from corgi.client.admin.health import check_health
-
     async with connected(cluster) as mq:
 
         async def collect(name: str, query: Callable[[], Awaitable[object]]) -> None:
@@ -133,10 +129,6 @@ async def _collect(cluster: ClusterOption, parts: dict[str, Any], errors: dict[s
 
 
 def _write(file: Path, parts: Mapping[str, Any]) -> None:
-    import zipfile
-
-    import msgspec
-
     try:
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_BINARY", 0), 0o600)
         with open(fd, "wb") as stream, zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as bundle:

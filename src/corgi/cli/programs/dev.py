@@ -11,9 +11,11 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cyclopts import Parameter
+lazy from rich.panel import Panel
+lazy from rich.table import Table
 
 from corgi.base.cluster.address import KAFKA_PORT, LOOPBACK, NATIVE_PORT
 from corgi.base.errors import CorgiError
@@ -21,9 +23,10 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.schema_registry import RegistryOption, decoder_for
 from corgi.cli.output import OutputOption, print_json, stderr_console
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.server.local import LocalCluster, LocalOptions
+lazy from corgi.cli.programs.dev_console import console
+lazy from corgi.server.exposure import choose_exposure
+lazy from corgi.server.local import LocalCluster, LocalOptions, stored
+lazy from corgi.server.signals import HANGUP, STOP, UNUSED, handling
 
 REPLICAS = 3
 PUBLISHED_KAFKA_PORT = 19092
@@ -112,10 +115,6 @@ def dev(
     suspicion_ms
         How long a node may be silent before the others suspect that it has failed.
     """
-    from corgi.cli.programs.dev_console import console
-    from corgi.server.exposure import choose_exposure
-    from corgi.server.local import LocalOptions, stored
-
     exposure = choose_exposure(
         listen,
         allow_anonymous=allow_anonymous,
@@ -170,8 +169,6 @@ def dev(
 
 def _start(options: LocalOptions, port: int | None, kafka_port: int | None) -> LocalCluster:
     """Start the cluster. If no ports were given, use the default ports or, if they are taken, free ones."""
-    from corgi.server.local import LocalCluster
-
     natives = (NATIVE_PORT, 0) if port is None else (port,)
     kafkas = (KAFKA_PORT, 0) if port is None and kafka_port is None else (kafka_port or 0,)
     *tries, last = itertools.product(natives, kafkas)
@@ -224,9 +221,6 @@ def _watch(cluster: LocalCluster, stop: _Stop) -> int:
 
 def _welcome(cluster: LocalCluster, console_url: str, *, kept: bool) -> None:
     """Print the node table and first steps to stderr."""
-    from rich.panel import Panel
-    from rich.table import Table
-
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in ("node", "pid", "address", "kafka", "folder"):
         table.add_column(column, overflow="fold")
@@ -263,8 +257,6 @@ def _folder(given: Path | None) -> Iterator[Path]:
 @contextlib.contextmanager
 def _stop_signals() -> Iterator[_Stop]:
     """Yield a flag that SIGINT, SIGTERM, SIGQUIT and SIGHUP set. A second signal interrupts the shutdown."""
-    from corgi.server.signals import HANGUP, STOP, UNUSED, handling
-
     stop = _Stop()
 
     def on_signal(number: int, frame: object) -> None:

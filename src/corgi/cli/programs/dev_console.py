@@ -17,6 +17,8 @@ from corgi.base.errors import CorgiError
 from corgi.cli.terminal import say
 from corgi.gateway.options import GATEWAY_PORT, GatewayOptions
 from corgi.server.exposure import Exposure
+lazy from corgi.cli.programs.demo_traffic import run_demo
+lazy from corgi.gateway.serving import prepare_process, serve
 
 STOP_S = 3.0
 PRIVATE = Exposure()
@@ -75,8 +77,6 @@ async def _serve(options: GatewayOptions, listener: socket.socket, address: Addr
             await connected.wait()
         finally:
             loop.remove_reader(listener)
-    from corgi.gateway.serving import prepare_process, serve
-
     prepare_process()
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     async with serve(options, sock=listener):
@@ -87,8 +87,6 @@ async def _serve(options: GatewayOptions, listener: socket.socket, address: Addr
 
 async def _demo(servers: str, address: Address) -> None:
     """Run the demo traffic. A failure is reported, and leaves the console running."""
-    from corgi.cli.programs.demo_traffic import run_demo
-
     try:
         await _open_overview(address)
         await run_demo(servers)

@@ -11,6 +11,10 @@ from cyclopts import Parameter
 from corgi.base.cluster.address import LOOPBACK, parse_address
 from corgi.cli.connection import ClusterOption, endpoint_of, run
 from corgi.cli.messages.schema_registry import RegistryOption
+lazy from corgi.gateway.options import GatewayOptions, SignInOptions
+lazy from corgi.gateway.process import serve_until_stopped
+lazy from corgi.server import logs
+lazy from corgi.server.signals import daemon_signals
 
 Switch = Annotated[bool, Parameter(negative=())]
 Names = Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)]
@@ -92,11 +96,6 @@ def gateway(
     log_format
         The format of the log on stderr.
     """
-    from corgi.gateway.options import GatewayOptions, SignInOptions
-    from corgi.gateway.process import serve_until_stopped
-    from corgi.server import logs
-    from corgi.server.signals import daemon_signals
-
     any_port = listen.endswith(":0")
     address = parse_address(f"{listen[:-1]}1" if any_port else listen, what="--listen")
     endpoint = endpoint_of(cluster)

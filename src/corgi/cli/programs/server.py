@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
+lazy import asyncio
 
 from cyclopts import Parameter
 
@@ -14,10 +15,17 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_value
 from corgi.cli.programs.config_flags import NO_FLAGS, ConfigFlags
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.server.config import ServerConfig
-    from corgi.server.joining import Entry
+lazy import corgi
+lazy from corgi.server.assemble import Mode, check_certificate
+lazy from corgi.server.config import ServerConfig, check, gather, warnings_of
+lazy from corgi.server.example import example_config as example
+lazy from corgi.server.joining import Entry, check_identity, check_newcomer, join, remembered
+lazy from corgi.server.processes import Machine, run_processes
+lazy from corgi.server.reachability import alone
+lazy from corgi.server.relocation import relocated
+lazy from corgi.server.run import run_node
+lazy from corgi.server.runtime.folder import holds_node
+lazy from corgi.server.signals import daemon_signals
 
 
 def server(
@@ -100,17 +108,8 @@ def server(
         Validate the configuration and exit.
     """
     if example_config:
-        from corgi.server.example import example_config as example
-
         print(example(), end="")
         return Exit.OK
-    import corgi
-    from corgi.server.assemble import Mode
-    from corgi.server.config import gather, warnings_of
-    from corgi.server.joining import Entry
-    from corgi.server.processes import Machine, run_processes
-    from corgi.server.run import run_node
-
     founds = Mode.BOOTSTRAP if bootstrap else Mode.IF_EMPTY if bootstrap_if_empty else None
     entry = Entry(founds, join, token, label, advertise)
     _check_entry(entry, rejoin, processes)
@@ -148,18 +147,11 @@ def _check_entry(entry: Entry, rejoin: bool, processes: int | None) -> None:
 
 def _alone_by_default(values: dict[str, Any]) -> dict[str, Any]:
     """Make a node that is given no identity and no address node 1 of its own cluster, as the image's default needs."""
-    from corgi.server.joining import remembered
-
     return values if remembered(values).keys() & {"node", "members", "listen", "cluster_id"} else values | {"node": 1}
 
 
 def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerConfig:
     """Return the configuration of a single node, after joining the cluster if --join was given."""
-    from corgi.server.config import check
-    from corgi.server.joining import check_identity, check_newcomer, join, remembered
-    from corgi.server.relocation import relocated
-    from corgi.server.signals import daemon_signals
-
     if entry.seed is not None:
         if check_only and remembered(values) == values:
             return check_newcomer(values, entry.label, entry.advertise)
@@ -170,12 +162,6 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
 
 
 def _checked(nodes: list[ServerConfig], output: str, *, joins: bool) -> int:
-    import asyncio
-
-    from corgi.server.assemble import check_certificate
-    from corgi.server.reachability import alone
-    from corgi.server.runtime.folder import holds_node
-
     for index, node in enumerate(nodes):  # a machine's further processes join through its first one
         check_certificate(node, joins=(joins or index > 0) and not holds_node(Path(node.data)))
     settings = nodes[0]

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.support.formatting import format_duration
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import StatusReply
+lazy from corgi.wire.messages import StatusReply
 
 UNKNOWN_S_MAX = 5.0  # a node that has just started needs a round of heartbeats
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING
 
 from corgi.base.limits import DISK_WARNING_S, MIB
 from corgi.base.support.formatting import format_bytes, format_duration
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import StatusReply
+lazy from corgi.wire.messages import StatusReply
 
 FREE_SPACE = "trim or delete topics, shorten retention, or add disk space"
 TOPICS_MAX = 3  # named in a finding

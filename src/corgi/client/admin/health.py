@@ -9,7 +9,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
+lazy import asyncio
+
+lazy import msgspec
 
 from corgi.base import levels
 from corgi.base.cluster.stop_check import LAG_S_MAX, LAG_SLOTS_MAX
@@ -25,13 +28,11 @@ from corgi.client.admin.memory_findings import memory_problems, memory_report, m
 from corgi.client.admin.object_findings import object_problems, object_report, object_warnings
 from corgi.client.admin.progress_findings import nodes_out_of_files, progress_problems, progress_warnings
 from corgi.client.admin.topic_findings import held_job_warnings, lagging_group_warnings, topic_warnings
-
-if TYPE_CHECKING:
-    from corgi.base.ids import NodeId
-    from corgi.client.admin.nodes import Nodes, Plan
-    from corgi.client.admin.topics import Topics
-    from corgi.client.messages import NodeDescription
-    from corgi.wire.messages import GroupStatus, StatusReply
+lazy from corgi.base.ids import NodeId
+lazy from corgi.client.admin.nodes import Nodes, Plan
+lazy from corgi.client.admin.topics import Topics
+lazy from corgi.client.messages import NodeDescription
+lazy from corgi.wire.messages import GroupStatus, StatusReply
 
 LINKS_S = 1.0  # to connect to nodes that were not given as seeds
 PLAN_S = 3.0  # the plan needs a majority; the rest of the report does not
@@ -81,8 +82,6 @@ def survey(
 
     ``plan_failed``: the request for the plan has failed. Only the plan says how many replicas a Paxos group needs.
     """
-    import msgspec
-
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
     groups = _groups(nodes, replies, plan)
     reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
@@ -177,8 +176,6 @@ def _meta_has_majority(replies: list[StatusReply]) -> bool:
 
 
 async def _plan(mq: Cluster) -> Plan | None:
-    import asyncio
-
     try:
         return await asyncio.wait_for(mq.nodes.plan(), PLAN_S)
     except TimeoutError, CorgiError:
@@ -187,8 +184,6 @@ async def _plan(mq: Cluster) -> Plan | None:
 
 async def linked_nodes(mq: Cluster, wait_s: float = LINKS_S) -> Sequence[NodeDescription]:
     """Return all nodes, after waiting up to ``wait_s`` for connections to them."""
-    import asyncio
-
     deadline = time.monotonic() + wait_s
     while True:
         nodes = await mq.topics.nodes()

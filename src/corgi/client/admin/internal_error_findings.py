@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from corgi.base.support.formatting import plural
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import SetAside, StatusReply
+lazy from corgi.wire.messages import SetAside, StatusReply
 
 NAMED_MAX = 5  # in one finding
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base.topics.partitioners import PARTITIONERS
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import MisplacedKeys, StatusReply
+lazy from corgi.wire.messages import MisplacedKeys, StatusReply
 
 
 def misplaced_key_warnings(replies: Iterable[StatusReply]) -> list[tuple[str, str]]:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from corgi.base.support.formatting import format_bytes
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import LimitUse, StatusReply
+lazy from corgi.wire.messages import LimitUse, StatusReply
 
 
 def limit_warnings(replies: Iterable[StatusReply]) -> list[tuple[str, str]]:

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base.cluster.impairments import BLOCKING, Cause, Impairment, cut_peers
 from corgi.base.support.formatting import format_bytes, format_duration, plural
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import StatusReply
+lazy from corgi.wire.messages import StatusReply
 
 LATE_PERCENT_MAX = 50  # a node whose event loop is late for this share of the time explains its silent links
 SYNC_S_MAX = 0.1  # far beyond any working disk, whatever its peers do

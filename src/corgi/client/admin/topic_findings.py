@@ -5,13 +5,10 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base.limits import IDLE_WORKERS_MS
 from corgi.base.support.formatting import format_bytes, format_duration, plural
-
-if TYPE_CHECKING:
-    from corgi.wire.messages import HeldJobs, StatusReply, TopicSize
+lazy from corgi.wire.messages import HeldJobs, StatusReply, TopicSize
 
 _REMEDY = "consume or delete messages, remove an abandoned group from its cleanup_groups, or raise its max_bytes"
 

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, override
+from typing import Any, Final, NamedTuple, Protocol, Self, override
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -21,12 +21,10 @@ from corgi.client.core.progress import Progress, Range
 from corgi.client.core.unit_notes import NO_NOTES, PREFIX, UnitNotes, decode_notes
 from corgi.client.messages import Message
 from corgi.client.results.ids import job_id_of
-
-if TYPE_CHECKING:
-    from corgi.client.arguments import Duration
-    from corgi.client.core.routing import TopicRoute
-    from corgi.client.publish.transactions import Part
-    from corgi.wire.group_messages import Assigned, CommitEntry, CursorInfo, Unit
+lazy from corgi.client.arguments import Duration
+lazy from corgi.client.core.routing import TopicRoute
+lazy from corgi.client.publish.transactions import Part
+lazy from corgi.wire.group_messages import Assigned, CommitEntry, CursorInfo, Unit
 
 logger = logging.getLogger("corgi.client")
 ABANDONED: Final = "abandoned"  # the verdict of a handler's copy whose outcome the worker ignores

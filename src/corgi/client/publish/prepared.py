@@ -10,7 +10,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import AsyncIterator
 
 import msgspec
 
@@ -41,11 +42,7 @@ from corgi.client.transport.requests import ask_for, error_in, info_of, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
 from corgi.wire import transaction_messages as t
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from corgi.client.core.links import Answer, Link
+lazy from corgi.client.core.links import Answer, Link
 
 logger = logging.getLogger("corgi.client")
 WATCH_S = 0.5  # how often to check that a node has our registration

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+lazy import socket
 
 from corgi.base.cluster.address import NATIVE_PORT, parse_address
 from corgi.base.errors import CorgiError
-
-if TYPE_CHECKING:
-    from corgi.client.transport.profiles import Settings
+lazy from corgi.client.transport import endpoint
+lazy from corgi.client.transport.profiles import Settings, find_cluster, known_names_hint, load_profile
 
 SWITCH = "--tls"  # the only option without a value
 FLAGS = {
@@ -69,9 +68,6 @@ def selected_settings(
     Options override variables, which override the profile. Raises CorgiError "invalid-argument" for an unknown name; it
     never falls back to the default cluster. Without ``checks_hosts``, such a name is a host that may resolve later.
     """
-    from corgi.client.transport import endpoint
-    from corgi.client.transport.profiles import load_profile
-
     options = dict(given)
     profile = options.pop("profile", None)
     if profile is None and cluster is None:
@@ -89,8 +85,6 @@ def selected_settings(
 
 def _selected(cluster: str, *, checks_hosts: bool) -> Settings:
     """Resolve addresses or a name. A name in clusters.toml takes precedence over a host name."""
-    from corgi.client.transport.profiles import find_cluster, known_names_hint
-
     parts = [part.strip() for part in cluster.split(",") if part.strip()]
     if not parts:
         raise CorgiError("invalid-argument", "the cluster address is empty", hint="use --cluster HOST:PORT")
@@ -108,8 +102,6 @@ def _selected(cluster: str, *, checks_hosts: bool) -> Settings:
 
 def _host(name: str, hint: str = "") -> str:
     """Return ``name:port`` with the default port, after checking that the host name resolves."""
-    import socket
-
     try:
         socket.getaddrinfo(name, NATIVE_PORT, type=socket.SOCK_STREAM)
     except OSError, UnicodeError:

@@ -9,11 +9,15 @@ import time
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode, urlsplit
+lazy from http.client import HTTPException
+lazy from urllib import request
 
 from corgi.base.auth.providers import PROVIDER_TIMEOUT_S, PROVIDER_TIMEOUT_S_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.client.transport.retry_after import BUSY_STATUSES, BusyError, requested_pause_s
+lazy from corgi.client.arguments import seconds
+lazy from corgi.client.transport.http_deadline import DeadlineHandler
 
 TIMEOUT_S = PROVIDER_TIMEOUT_S
 TIMEOUT_VARIABLE = "CORGI_PROVIDER_TIMEOUT"
@@ -36,8 +40,6 @@ def check_url(url: str, what: str) -> None:
 
 def provider_timeout_s() -> float:
     """Return how long a request of this process may take. Raises CorgiError "invalid-argument"."""
-    from corgi.client.arguments import seconds  # it loads the SDK, which the command line's help does not need
-
     text = os.environ.get(TIMEOUT_VARIABLE)
     timeout_s = seconds(text, TIMEOUT_VARIABLE) if text else TIMEOUT_S
     if timeout_s > PROVIDER_TIMEOUT_S_MAX:
@@ -52,11 +54,6 @@ def request_json(
 
     Raises CorgiError "unreachable" if there is no complete response, and BusyError if the response requests a pause.
     """
-    from http.client import HTTPException
-    from urllib import request
-
-    from corgi.client.transport.http_deadline import DeadlineHandler
-
     headers = {"Accept": _ACCEPTED, "User-Agent": "corgi"}
     if authorization:
         headers["Authorization"] = authorization

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import ceil, inf
+lazy from email.utils import mktime_tz, parsedate_tz
 
 from corgi.base.errors import CorgiError
 
@@ -57,8 +58,6 @@ def requested_pause_s(retry_after: str, date: str = "") -> float:
 
 def _timestamp(date: str) -> float:
     """Return an HTTP date in seconds since the epoch, or 0 if it is invalid."""
-    from email.utils import mktime_tz, parsedate_tz
-
     try:
         parts = parsedate_tz(date)
         return 0 if parts is None else float(mktime_tz(parts))

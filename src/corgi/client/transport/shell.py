@@ -396,7 +396,7 @@ def inherited_error() -> CorgiError:
 def introduce(workers: QueueWorkers) -> None:
     """Have a client's workers report the host and the release of this process."""
     workers.host = socket.gethostname().encode(errors="replace").decode()[:NAME_CHARS_MAX]
-    workers.release = import_module("corgi").__version__  # the stub of `corgi` imports this module
+    workers.release = import_module("corgi").__version__  # an import statement would form a cycle
 
 
 def _precise_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

@@ -18,6 +18,11 @@ from corgi.base.cluster.address import parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.exit_codes import exit_of
 from corgi.client.transport.command_options import FLAGS, HELP, selected_settings, take_options
+lazy from corgi.client.arguments import between, seconds
+lazy from corgi.client.consume.run import CONCURRENCY_MAX
+lazy from corgi.client.transport.endpoint import build_endpoint
+lazy from corgi.client.worker.messages import Plan
+lazy from corgi.client.worker.supervisor import supervise
 
 PROCESSES_MAX = 256
 _HINT = "see: corgi worker --help"
@@ -82,12 +87,6 @@ def worker(
     cluster
         HOST[:PORT],…, a URL or a profile name.
     """
-    from corgi.client.arguments import between, seconds
-    from corgi.client.consume.run import CONCURRENCY_MAX
-    from corgi.client.transport.endpoint import build_endpoint
-    from corgi.client.worker.messages import Plan
-    from corgi.client.worker.supervisor import supervise
-
     if os.name != "posix":
         raise CorgiError("invalid-argument", "corgi worker needs POSIX signals", hint="run it in WSL or a container")
     check_path(function)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.cluster.incarnation import Incarnation, same_history
 from corgi.base.errors import CorgiError
@@ -16,9 +16,7 @@ from corgi.client.admin.health import linked_nodes, survey
 from corgi.server.backup.restore import REPLACED
 from corgi.server.runtime.folder import IDENTITY, LOCK, SPOOL, Identity, lock_folder, read_identity
 from corgi.server.runtime.spool import KEPT
-
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
+lazy from corgi.client.corgi import Corgi
 
 _UNRELATED = ("offsets-lost",)  # it also reports objects that were declared lost, which no data folder has
 

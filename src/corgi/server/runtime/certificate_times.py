@@ -6,6 +6,7 @@ import asyncio
 import ssl
 
 from corgi.base.auth.certificate_times import CertificateTimes
+lazy from corgi.wire.tls.certificates import BACKDATE
 
 _OWN_CA = "Corgi CA "  # how the names of the CAs of corgi cluster init start
 
@@ -19,8 +20,6 @@ def certificate_times(transport: asyncio.BaseTransport | asyncio.StreamWriter | 
     certificate = None if session is None else session.getpeercert()
     if not certificate:
         return CertificateTimes()
-    from corgi.wire.tls.certificates import BACKDATE  # loads cryptography, which a node without TLS does not need
-
     issuers = [value for part in certificate["issuer"] for key, value in part if key == "commonName"]
     backdated_s = BACKDATE.total_seconds() if any(name.startswith(_OWN_CA) for name in issuers) else 0
     issued_s = int(ssl.cert_time_to_seconds(certificate["notBefore"]) + backdated_s)

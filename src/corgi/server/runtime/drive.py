@@ -56,6 +56,7 @@ from corgi.server.runtime.turn import Turn
 from corgi.wire.messages import ErrorReply, WireMessage
 from corgi.wire.receiver import Scratch
 from corgi.wire.tls_messages import DescribeTlsReply
+lazy from corgi.server.runtime.identity.verifier import Verifier
 
 RECOVERY_SLICE_S = 0.004  # recovery yields to the event loop after this long
 FOUNDING_S = 5.0
@@ -480,10 +481,6 @@ class Driver:
         users.authority.recovery_digest = self._directory.recovery_digest
         users.authority.configure(self._security)
         if self._security.providers:
-            from corgi.server.runtime.identity.verifier import (
-                Verifier,  # its libraries slow down the start of other nodes
-            )
-
             verifier = Verifier(self._security.providers, self._data / PROVIDER_KEYS, self._own)
             verifier.report_failing = self._publish_failing_providers
             users.authority.verify = verifier.verify

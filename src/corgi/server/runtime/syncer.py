@@ -22,6 +22,7 @@ from corgi.base.support.tuples import new
 from corgi.server.runtime import platform
 from corgi.server.runtime.io_vector import IoVector
 from corgi.server.runtime.segments import write_fully
+lazy from corgi.server.runtime.uring import SMALL_WRITE_BYTES, SyncRing
 
 logger = logging.getLogger("corgi.sync")
 
@@ -72,8 +73,6 @@ class UringSyncer:
         """Raises OSError if io_uring is unavailable."""
         if not platform.has_io_uring():
             raise OSError(errno.ENOSYS, "this platform does not have it")
-        from corgi.server.runtime.uring import SMALL_WRITE_BYTES, SyncRing
-
         self._loop = loop
         self._ring = SyncRing()
         self._small_bytes = SMALL_WRITE_BYTES

@@ -10,6 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.wire.tls.contexts import accepting_context, dialling_context
 from corgi.wire.tls.layer import certificate_name
 from corgi.wire.tls.verification import handshake, missing_hosts, reason_of
+lazy from corgi.wire.tls.certificates import authority_id, read_certificates, trust_chain
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +43,6 @@ def load_identity(ca: str, cert: str, key: str, name: str = "", hosts: Iterable[
 
     Raises CorgiError "invalid-configuration", also if ``name`` is given and the certificate has another.
     """
-    from corgi.wire.tls.certificates import authority_id, read_certificates, trust_chain
-
     accepting, dialling = accepting_context(ca, cert, key), dialling_context(ca, cert, key, check_hostname=False)
     try:
         found = certificate_name(handshake(accepting, dialling).getpeercert())

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
-if TYPE_CHECKING:
-    from corgi.wire.tls.identity import Identity
+lazy from corgi.wire.tls.identity import Identity, load_identity
 
 Mode = Literal["off", "allow", "prefer", "require"]
 
@@ -32,6 +31,4 @@ class TlsOptions:
 
     def load(self, name: str = "", hosts: Iterable[str] = ()) -> Identity:
         """Load and verify the files. Raises CorgiError "invalid-configuration"."""
-        from corgi.wire.tls.identity import load_identity
-
         return load_identity(self.ca, self.cert, self.key, name, hosts)

@@ -6,7 +6,7 @@ Native groups are listed as KIP-848 consumer groups. A group that only has commi
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Union
+from typing import Annotated, Union
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.broker.consumers.protocol import TYPE
@@ -17,10 +17,8 @@ from corgi.broker.kafka.codec import Body, Int16, Int32, Since
 from corgi.broker.kafka.errors import Code, group_code_of
 from corgi.broker.service.queries import QueryResults
 from corgi.broker.service.waits import result_or
-
-if TYPE_CHECKING:
-    from corgi.broker.consumers.terms import CoordinatedGroup
-    from corgi.broker.node.node import Node
+lazy from corgi.broker.consumers.terms import CoordinatedGroup
+lazy from corgi.broker.node.node import Node
 
 CONFIRM_S = 10.0
 _FLEXIBLE = 3

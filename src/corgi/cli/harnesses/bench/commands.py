@@ -30,6 +30,20 @@ from corgi.cli.harnesses.bench.tls import tls
 from corgi.cli.harnesses.bench.traces import traces
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
+lazy from corgi.lab.bench.echo import EchoOptions
+lazy from corgi.lab.bench.echo import echo as measure_echo
+lazy from corgi.lab.bench.failover import FailoverOptions
+lazy from corgi.lab.bench.failover import failover as measure_failover
+lazy from corgi.lab.bench.gaps import GapOptions, describe_cluster, gap_cluster, measure_gap
+lazy from corgi.lab.bench.memory import MemoryOptions
+lazy from corgi.lab.bench.memory import memory as measure_memory
+lazy from corgi.lab.bench.publish import PublishOptions, publish_latency
+lazy from corgi.lab.bench.requests import RequestsOptions
+lazy from corgi.lab.bench.requests import requests as measure_requests
+lazy from corgi.lab.bench.slow import SlowOptions, slow_beside_fast
+lazy from corgi.lab.bench.target import median_of
+lazy from corgi.lab.bench.throughput import ThroughputOptions
+lazy from corgi.lab.bench.throughput import throughput as measure_throughput
 
 app = App(
     name="bench",
@@ -103,13 +117,10 @@ def throughput(
     tasks
         With --via publish: the number of concurrent tasks.
     """
-    from corgi.lab.bench.throughput import ThroughputOptions
-    from corgi.lab.bench.throughput import throughput as measure
-
     options = ThroughputOptions(size=size, records=records, via=via, tasks=tasks, partitions=partitions)
     options.check()
     shown = {"size": size, "records": records, "via": via, "tasks": tasks, "partitions": partitions}
-    return report("throughput", shown, lambda target: measure(target, options), how)
+    return report("throughput", shown, lambda target: measure_throughput(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -132,8 +143,6 @@ def publish(
     records
         The number of messages, published sequentially.
     """
-    from corgi.lab.bench.publish import PublishOptions, publish_latency
-
     options = PublishOptions(size=size, records=records, partitions=partitions, durability=durability)
     options.check()
     shown = {"size": size, "records": records, "partitions": partitions, "durability": durability}
@@ -162,13 +171,10 @@ def requests(
     connections
         The number of connections, each with one request in flight.
     """
-    from corgi.lab.bench.requests import RequestsOptions
-    from corgi.lab.bench.requests import requests as measure
-
     options = RequestsOptions(size=size, requests=requests, connections=connections)
     options.check()
     shown = {"size": size, "requests": requests, "connections": connections}
-    return report("requests", shown, lambda target: measure(target, options), how)
+    return report("requests", shown, lambda target: measure_requests(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -197,13 +203,10 @@ def echo(
     records
         The number of messages. The first tenth is a warm-up.
     """
-    from corgi.lab.bench.echo import EchoOptions
-    from corgi.lab.bench.echo import echo as measure
-
     options = EchoOptions(rate=rate, records=records, size=size, partitions=partitions, durability=durability)
     options.check()
     shown = {"rate": rate, "records": records, "size": size, "partitions": partitions, "durability": durability}
-    return report("echo", shown, lambda target: measure(target, options), how)
+    return report("echo", shown, lambda target: measure_echo(target, options), how)
 
 
 @app.command(help_epilogue="")
@@ -239,8 +242,6 @@ def slow(
     pairs
         The number of pairs. The order within a pair alternates.
     """
-    from corgi.lab.bench.slow import SlowOptions, slow_beside_fast
-
     options = SlowOptions(rate=rate, records=records, size=size, factor=factor, pairs=pairs)
     options.check()
     shown = {"rate": rate, "records": records, "size": size, "factor": factor}
@@ -291,13 +292,10 @@ def failover(
     after
         Seconds of load after the kill.
     """
-    from corgi.lab.bench.failover import FailoverOptions
-    from corgi.lab.bench.failover import failover as measure
-
     options = FailoverOptions(rate=rate, partitions=partitions, size=size, before_s=before, after_s=after)
     options.check()
     shown = {"rate": rate, "partitions": partitions, "suspicion_ms": suspicion_ms, "before_s": before, "after_s": after}
-    work = lambda target: measure(target, options)  # noqa: E731 - as in the other commands
+    work = lambda target: measure_failover(target, options)  # noqa: E731 - as in the other commands
     return report("failover", shown, work, Runs(repeat=repeat, dir=dir, output=output), suspicion_ms=suspicion_ms)
 
 
@@ -350,9 +348,6 @@ def gaps(
     suspicion_ms
         The failure detection timeout.
     """
-    from corgi.lab.bench.gaps import GapOptions, describe_cluster, gap_cluster, measure_gap
-    from corgi.lab.bench.target import median_of
-
     check_repeat(repeat)
     wanted = [name.strip() for name in faults.split(",") if name.strip()]
     every = [GapOptions(name, hold_s=hold, rate=rate, partitions=partitions) for name in wanted]
@@ -399,10 +394,9 @@ def memory(
     records
         Messages to publish after the caches are full.
     """
-    from corgi.lab.bench.memory import MemoryOptions
-    from corgi.lab.bench.memory import memory as measure
-
     options = MemoryOptions(records=records, size=size, partitions=partitions)
     options.check()
     shown = {"records": records, "size": size, "partitions": partitions}
-    return report("memory", shown, lambda target: measure(target, options), Runs(repeat=repeat, dir=dir, output=output))
+    return report(
+        "memory", shown, lambda target: measure_memory(target, options), Runs(repeat=repeat, dir=dir, output=output)
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from cyclopts import Parameter
 
@@ -15,9 +15,9 @@ from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.lab.bench.target import Target
+lazy from corgi.lab.bench.chart import Chart as Picture
+lazy from corgi.lab.bench.chart import draw
+lazy from corgi.lab.bench.target import Target, TargetOptions, median_of, target
 
 REPEAT_MAX = 1_000
 
@@ -92,10 +92,6 @@ def compare(
     title: str = "",
 ) -> int:
     """Run several variants in turn on one cluster, and report their latencies as a table and optional chart."""
-    from corgi.lab.bench.chart import Chart as Picture
-    from corgi.lab.bench.chart import draw
-    from corgi.lab.bench.target import TargetOptions, median_of, target
-
     check_repeat(repeat)
     runs: list[dict[str, Any]] = []
     with target(TargetOptions(_given(cluster), folder)) as cluster_under_test:
@@ -138,8 +134,6 @@ def report(
     suspicion_ms: int = 150,
 ) -> int:
     """Run a benchmark on one cluster and print the result."""
-    from corgi.lab.bench.target import TargetOptions, median_of, target
-
     check_repeat(how.repeat)
     where = TargetOptions(_given(how.cluster), how.dir, suspicion_ms=suspicion_ms)
     runs: list[dict[str, Any]] = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.cli.harnesses.bench.common import (
     Chart,
@@ -16,9 +16,13 @@ from corgi.cli.harnesses.bench.common import (
     rate_of,
 )
 from corgi.cli.output import OutputOption
-
-if TYPE_CHECKING:
-    from corgi.lab.bench.target import Target
+lazy from corgi.lab.bench.echo import EchoOptions
+lazy from corgi.lab.bench.echo import echo as measure_echo
+lazy from corgi.lab.bench.semantics import SEMANTICS, SemanticsOptions
+lazy from corgi.lab.bench.semantics import semantics as measure_semantics
+lazy from corgi.lab.bench.strategies import STRATEGIES, StrategyOptions
+lazy from corgi.lab.bench.strategies import strategy as measure_strategy
+lazy from corgi.lab.bench.target import Target
 
 
 def volume(
@@ -49,9 +53,6 @@ def volume(
     seconds
         The duration of each run.
     """
-    from corgi.lab.bench.echo import EchoOptions
-    from corgi.lab.bench.echo import echo as measure
-
     wanted = [rate_of(text) for text in rates.split(",")]
     every = {
         rate: EchoOptions(rate=rate, records=max(int(rate * seconds), 10), size=size, partitions=partitions)
@@ -61,7 +62,7 @@ def volume(
         options.check()
 
     async def one(target: Target, name: str) -> dict[str, Any]:
-        return await measure(target, every[float(name)])
+        return await measure_echo(target, every[float(name)])
 
     return compare(
         "volume", "rate", [f"{rate:g}" for rate in wanted], one, repeat, cluster, dir, output, chart,
@@ -102,15 +103,12 @@ def semantics(
     rate
         Messages per second in the latency phase.
     """
-    from corgi.lab.bench.semantics import SEMANTICS, SemanticsOptions
-    from corgi.lab.bench.semantics import semantics as measure
-
     options = SemanticsOptions(backlog, records, rate, size, partitions)
     options.check()
     kinds = {name: name for name in SEMANTICS}
 
     async def one(target: Target, name: str) -> dict[str, Any]:
-        return await measure(target, kinds[name], options)  # type: ignore[index]
+        return await measure_semantics(target, kinds[name], options)  # type: ignore[index]
 
     return compare(
         "semantics", "semantics", list(SEMANTICS), one, repeat, cluster, dir, output, chart,
@@ -149,14 +147,11 @@ def strategies(
     records
         Messages per run. The first tenth is a warm-up.
     """
-    from corgi.lab.bench.strategies import STRATEGIES, StrategyOptions
-    from corgi.lab.bench.strategies import strategy as measure
-
     options = StrategyOptions(rate, records, size, partitions)
     options.check()
 
     async def one(target: Target, name: str) -> dict[str, Any]:
-        return await measure(target, STRATEGIES[name], options)
+        return await measure_strategy(target, STRATEGIES[name], options)
 
     return compare(
         "strategies", "strategy", list(STRATEGIES), one, repeat, cluster, dir, output, chart,

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from corgi.cli.harnesses.bench.common import ONCE, Partitions, Runs, Size, report
+lazy from corgi.lab.bench.backlog import BacklogOptions, blocked_key
+lazy from corgi.lab.bench.backlog import backlog as measure_backlog
+lazy from corgi.lab.bench.rebalance import RebalanceOptions
+lazy from corgi.lab.bench.rebalance import rebalance as measure_rebalance
 
 
 def backlog(
@@ -50,9 +54,6 @@ def backlog(
     pairs
         With --blocked: the number of pairs of runs. Medians are shown.
     """
-    from corgi.lab.bench.backlog import BacklogOptions, blocked_key
-    from corgi.lab.bench.backlog import backlog as measure
-
     options = BacklogOptions(
         records, size, partitions, concurrency=concurrency, blocked_s=blocked, rate=rate, pairs=pairs
     )
@@ -60,7 +61,7 @@ def backlog(
     shown: dict[str, float] = {"records": records, "size": size, "partitions": partitions, "concurrency": concurrency}
     if blocked:
         shown |= {"blocked_s": blocked, "rate": rate, "pairs": pairs}
-    work = blocked_key if blocked else measure
+    work = blocked_key if blocked else measure_backlog
     return report("backlog", shown, lambda target: work(target, options), how)
 
 
@@ -100,10 +101,7 @@ def rebalance(
     step
         How many members join or leave at once.
     """
-    from corgi.lab.bench.rebalance import RebalanceOptions
-    from corgi.lab.bench.rebalance import rebalance as measure
-
     options = RebalanceOptions(members, processes, partitions, rate, step)
     options.check()
     shown = {"members": members, "processes": processes, "partitions": partitions, "rate": rate, "step": step}
-    return report("rebalance", shown, lambda target: measure(target, options), how)
+    return report("rebalance", shown, lambda target: measure_rebalance(target, options), how)

@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from corgi.cli.harnesses.bench.common import ONCE, Folder, Partitions, Repeat, Runs, Size, report
 from corgi.cli.output import OutputOption
+lazy from corgi.lab.bench.delays import DelaysOptions
+lazy from corgi.lab.bench.delays import delays as measure_delays
+lazy from corgi.lab.bench.queue_isolation import IsolationOptions
+lazy from corgi.lab.bench.queue_isolation import queue_isolation as measure_queue_isolation
+lazy from corgi.lab.bench.queues import QueuesOptions
+lazy from corgi.lab.bench.queues import queues as measure_queues
 
 
 def queues(
@@ -40,13 +46,10 @@ def queues(
     star
         The length of the long queue, interleaved with ten times as many other messages.
     """
-    from corgi.lab.bench.queues import QueuesOptions
-    from corgi.lab.bench.queues import queues as measure
-
     options = QueuesOptions(queues=queues, size=size, partitions=partitions, failing=failing, star=star)
     options.check()
     shown = {"queues": queues, "size": size, "partitions": partitions, "failing": failing, "star": star}
-    return report("queues", shown, lambda target: measure(target, options), how)
+    return report("queues", shown, lambda target: measure_queues(target, options), how)
 
 
 def delays(
@@ -76,13 +79,10 @@ def delays(
     kill
         Kill a leader halfway through.
     """
-    from corgi.lab.bench.delays import DelaysOptions
-    from corgi.lab.bench.delays import delays as measure
-
     options = DelaysOptions(timers=timers, rate=rate, ahead_s=ahead, partitions=partitions, kill=kill)
     options.check()
     shown = {"timers": timers, "rate": rate, "ahead": ahead, "kill": kill, "partitions": partitions}
-    return report("delays", shown, lambda target: measure(target, options), how)
+    return report("delays", shown, lambda target: measure_delays(target, options), how)
 
 
 def queue_isolation(
@@ -118,11 +118,8 @@ def queue_isolation(
     busy
         The number of busy queues in the fairness part.
     """
-    from corgi.lab.bench.queue_isolation import IsolationOptions
-    from corgi.lab.bench.queue_isolation import queue_isolation as measure
-
     options = IsolationOptions(tuple(part or ()), backlog, readers, busy)
     options.check()
     shown = {"backlog": backlog, "readers": readers, "busy": busy}
     how = Runs(repeat=repeat, dir=dir, output=output)
-    return report("queue-isolation", shown, lambda target: measure(target, options), how)
+    return report("queue-isolation", shown, lambda target: measure_queue_isolation(target, options), how)

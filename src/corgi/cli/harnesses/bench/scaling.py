@@ -13,6 +13,8 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.harnesses.bench.common import Folder, Size, check_integrity, flat
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
+lazy from corgi.lab.bench.growth import ROWS, GrowthOptions
+lazy from corgi.lab.bench.target import file_system
 
 
 def growth(
@@ -57,9 +59,6 @@ def growth(
     publishes
         Single messages per second whose latency resize and repair report.
     """
-    from corgi.lab.bench.growth import ROWS, GrowthOptions
-    from corgi.lab.bench.target import file_system
-
     options = GrowthOptions(dir, rate, size, seconds, megabytes, move_bytes_per_s, publishes)
     options.check()
     names = [name.strip() for name in rows.split(",")]

@@ -8,6 +8,10 @@ from cyclopts import Parameter
 
 from corgi.cli.harnesses.bench.common import ONCE, Folder, Partitions, Repeat, Runs, Size, report
 from corgi.cli.output import OutputOption
+lazy from corgi.lab.bench.reclaim import ReclaimOptions
+lazy from corgi.lab.bench.reclaim import reclaim as measure_reclaim
+lazy from corgi.lab.bench.timer_list import TimerListOptions
+lazy from corgi.lab.bench.timer_list import timer_list as measure_timer_list
 
 
 def timer_list(
@@ -36,13 +40,10 @@ def timer_list(
         Create the timers with delay headers. This is faster, and needs less
         memory than one request per timer.
     """
-    from corgi.lab.bench.timer_list import TimerListOptions
-    from corgi.lab.bench.timer_list import timer_list as measure
-
     options = TimerListOptions(timers=timers, partitions=partitions, headers=headers)
     options.check()
     shown = {"timers": timers, "partitions": partitions, "headers": headers}
-    return report("timer-list", shown, lambda target: measure(target, options), how)
+    return report("timer-list", shown, lambda target: measure_timer_list(target, options), how)
 
 
 def reclaim(
@@ -70,11 +71,8 @@ def reclaim(
     messages
         Number of messages that are acknowledged.
     """
-    from corgi.lab.bench.reclaim import ReclaimOptions
-    from corgi.lab.bench.reclaim import reclaim as measure
-
     options = ReclaimOptions(messages=messages, size=size, partitions=partitions)
     options.check()
     shown = {"messages": messages, "size": size, "partitions": partitions}
     how = Runs(repeat=repeat, dir=dir, output=output)
-    return report("reclaim", shown, lambda target: measure(target, options), how)
+    return report("reclaim", shown, lambda target: measure_reclaim(target, options), how)

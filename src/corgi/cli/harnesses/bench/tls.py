@@ -8,6 +8,10 @@ from pathlib import Path
 from corgi.cli.exit_codes import Exit
 from corgi.cli.harnesses.bench.common import Folder, Repeat, Size, check_repeat
 from corgi.cli.output import OutputOption, print_json, print_table
+lazy from corgi.lab.bench.publish import PublishOptions
+lazy from corgi.lab.bench.target import check_count
+lazy from corgi.lab.bench.throughput import ThroughputOptions
+lazy from corgi.lab.bench.tls import compare_tls
 
 
 def tls(
@@ -32,11 +36,6 @@ def tls(
     handshakes
         How many handshakes start at once.
     """
-    from corgi.lab.bench.publish import PublishOptions
-    from corgi.lab.bench.target import check_count
-    from corgi.lab.bench.throughput import ThroughputOptions
-    from corgi.lab.bench.tls import compare_tls
-
     bulk, single = ThroughputOptions(size, records), PublishOptions(size=size, records=max(records // 100, 1))
     check_repeat(repeat)
     check_count("handshakes", handshakes, 1, 5000)

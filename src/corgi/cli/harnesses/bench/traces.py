@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from corgi.cli.harnesses.bench.common import ONCE, Runs, Size, report
+lazy from corgi.lab.bench.traces import TracesOptions
+lazy from corgi.lab.bench.traces import traces as measure_traces
 
 
 def traces(
@@ -35,10 +37,7 @@ def traces(
     traces
         The number of traces of each kind.
     """
-    from corgi.lab.bench.traces import TracesOptions
-    from corgi.lab.bench.traces import traces as measure
-
     options = TracesOptions(messages=messages, settlements=settlements, size=size, traces=traces)
     options.check()
     shown = {"messages": messages, "settlements": settlements, "traces": traces, "size": size}
-    return report("traces", shown, lambda target: measure(target, options), how)
+    return report("traces", shown, lambda target: measure_traces(target, options), how)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from sys import getrefcount
-from typing import TYPE_CHECKING, Any, override
+from typing import Any, override
 from weakref import getweakrefcount
 
 from corgi.client.consume.delivered import Delivered
@@ -27,9 +27,7 @@ from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.results import has_results
 from corgi.client.consume.handlers.runner import HandlerRunner, decoded_value
 from corgi.client.trace_context import current_trace, follow
-
-if TYPE_CHECKING:
-    from corgi.client.consume.leases.queue_partition import QueuePartition
+lazy from corgi.client.consume.leases.queue_partition import QueuePartition
 
 _FINISHED = object()
 RUN_MAX = 100  # jobs of one partition, before the next partition has its turn

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -47,10 +47,8 @@ from corgi.core.state.consumers.cursors import (
 from corgi.core.state.mirroring.freeze import check_not_frozen
 from corgi.core.state.queues.ending_ranges import Reason
 from corgi.core.state.queues.settlement_records import SettledKey
-
-if TYPE_CHECKING:
-    from corgi.core.state.atomic.transactions import Fence
-    from corgi.core.state.group_state import GroupState
+lazy from corgi.core.state.atomic.transactions import Fence
+lazy from corgi.core.state.group_state import GroupState
 
 EPOCH_MAX = 2**15 - 1  # a producer epoch is a signed 16-bit number
 CHECKPOINTS_MAX = 1_000  # checkpoints per command, and acknowledgements per transaction

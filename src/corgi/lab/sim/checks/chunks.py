@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 from corgi.base.batches.batch import PREFIX_BYTES
 from corgi.base.batches.objects import is_object
 from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Slot
 from corgi.lab.sim.checks.findings import Findings
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from corgi.core.state.machine import Machine, Outcome
-    from corgi.core.state.partitions.index import Entry, PartitionLog
+lazy from corgi.core.state.machine import Machine, Outcome
+lazy from corgi.core.state.partitions.index import Entry, PartitionLog
 
 NAME = "chunk-changed"
 MERGING = frozenset({CommandKind.CHUNKED, CommandKind.OFFLOADED})

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
 
 from corgi.base.cluster.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.levels import ELAPSED_TIME
 from corgi.lab.sim.checks.findings import Findings, Focus
 from corgi.lab.sim.checks.true_time import DRIFT
-
-if TYPE_CHECKING:
-    from corgi.broker.paxos_groups.group import Group
-    from corgi.core.state.machine import Machine, Outcome
-    from corgi.lab.sim.checks.log_starts import Apply
+lazy from corgi.broker.paxos_groups.group import Group
+lazy from corgi.core.state.machine import Machine, Outcome
+lazy from corgi.lab.sim.checks.log_starts import Apply
 
 NAME = "elapsed-ahead"
 ROUNDING_S = 0.005  # leaders count whole milliseconds

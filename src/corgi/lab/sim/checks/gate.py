@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base import levels
 from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import GroupId, Slot
 from corgi.lab.sim.checks.findings import Findings, Focus
-
-if TYPE_CHECKING:
-    from corgi.core.state.machine import Machine, Outcome
-    from corgi.lab.sim.checks.log_starts import Apply
+lazy from corgi.core.state.machine import Machine, Outcome
+lazy from corgi.lab.sim.checks.log_starts import Apply
 
 NAME = "served-too-early"
 ALLOWED = {CommandKind.EPOCH, CommandKind.BARRIER, CommandKind.FEATURE_LEVEL}

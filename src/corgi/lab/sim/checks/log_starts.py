@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable
 from struct import Struct
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
@@ -24,11 +24,9 @@ from corgi.lab.sim.checks.chunks import Chunks
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.checks.true_time import Deadline, Kind, Periods
 from corgi.lab.sim.world import true_s
-
-if TYPE_CHECKING:
-    from corgi.core.state.machine import Machine, Outcome
-    from corgi.core.state.partitions.index import Entry, PartitionLog
-    from corgi.wire.messages import DeleteRecords
+lazy from corgi.core.state.machine import Machine, Outcome
+lazy from corgi.core.state.partitions.index import Entry, PartitionLog
+lazy from corgi.wire.messages import DeleteRecords
 
 NAME = "log-start"
 MOVING = (CommandKind.LOG_START, CommandKind.TRIM_SETTLED)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corgi.base.batches.batch import parse_header
 from corgi.base.cluster.command import Buffer, CommandKind, decode_data, iter_commands
@@ -20,10 +20,8 @@ from corgi.core.state.queues.settled import Settled
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.checks.log_starts import expiry
 from corgi.lab.sim.checks.true_time import Periods, TrueTime
-
-if TYPE_CHECKING:
-    from corgi.core.state.machine import Machine
-    from corgi.core.state.partitions.index import Entry, PartitionLog
+lazy from corgi.core.state.machine import Machine
+lazy from corgi.core.state.partitions.index import Entry, PartitionLog
 
 
 class Stored(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from math import log
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
@@ -16,9 +16,7 @@ from corgi.broker.service.waits import result_or
 from corgi.lab.sim.process import Process
 from corgi.lab.sim.world import World
 from corgi.wire.messages import WireMessage
-
-if TYPE_CHECKING:
-    from corgi.lab.sim.cluster import Cluster
+lazy from corgi.lab.sim.cluster import Cluster
 
 CLIENT_DELAY_MIN = 0.000_1
 CLIENT_DELAY_MEAN = 0.000_2
