@@ -7,8 +7,6 @@ Each row submits one batch to a topic of the kind "jobs". Its handlers take 100 
 batch's ID, cancels the jobs. Meanwhile another customer sends requests with a higher priority, one at a time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

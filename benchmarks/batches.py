@@ -6,8 +6,6 @@ Each open batch has jobs of a paused key. The worker and the submitter are separ
 worker's share of a core is an upper bound. The callbacks are measured again after a restart of the worker.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

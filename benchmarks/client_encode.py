@@ -6,8 +6,6 @@ The real client core and publishing API run against a fake link that acknowledge
 iteration, so everything but the sockets is measured. The best of five rounds is reported, to reduce noise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

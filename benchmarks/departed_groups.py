@@ -9,8 +9,6 @@ seldom returns the memory of such a peak. In `failed`, 200 jobs of each group fa
 group also keeps returning, stores results, and is deleted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -10,8 +10,6 @@ Three local nodes run it. Each figure is the median ratio of runs that alternate
     latency  the p50 from publish to handler that a filter adds, in rounds: the p50 of a publish. At most 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ Workers run in this process, except for that of the waiting flows. Half of those
 that nobody runs. --scale multiplies all counts and durations. `peers.py --peers dbos` compares flows with DBOS.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -10,8 +10,6 @@ while a publisher tries a message on another topic ten times a second.
 The rate is that of the first third of the backlog, which is less than one segment.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -6,8 +6,6 @@ Compared runs alternate, and a ratio is the median of the rounds' ratios. Caller
 this process, except for the 200 functions, which ``corgi worker`` runs. --scale multiplies all counts and durations.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

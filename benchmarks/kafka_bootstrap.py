@@ -8,8 +8,6 @@ of the three addresses of mq-ready, lead nowhere. The nodes and clients run in a
 file, which needs root or user namespaces. Java tries a name's addresses in order, so the dead one is listed first.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

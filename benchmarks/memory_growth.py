@@ -9,8 +9,6 @@ in the second half of the run. `--dir` keeps the samples and the logs, and `--re
 Needs confluent-kafka and glibc.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

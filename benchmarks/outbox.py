@@ -10,8 +10,6 @@ Without a URL it starts PostgreSQL as the tests do. That server has fsync off, w
     drain    rows per second after an outage, and the growth of the process's peak memory. At least 5,000.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import statistics

@@ -17,8 +17,6 @@ With --sizes, each row has another message size instead, and links of 2 MB/s. Th
 each stored value, so the framing of records counts as excess.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -42,8 +42,6 @@ docs/reference/performance.md has the method of the default workloads. For the o
   read with one handler call and one acknowledgement. acks="leader" shows the price of waiting for a majority.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

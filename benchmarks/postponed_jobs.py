@@ -7,8 +7,6 @@ Each row starts one node and one worker. The handler of an old job takes 10 ms a
 of them are due than the worker can run. Once each has run, new jobs are published one at a time. The target is 2 s.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

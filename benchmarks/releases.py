@@ -9,8 +9,6 @@ SDK, because it does much of that work. Each row shows the medians, and the medi
 CPU time is that of the three node processes together, with their threads and their kernel time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ Compared runs alternate, and a ratio is the median of the rounds' ratios. Caller
 this process. --scale multiplies all counts and durations.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -5,8 +5,6 @@
 Run it in turns with another release on the ``PYTHONPATH`` to compare them. The fake node is that of client_encode.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, cast

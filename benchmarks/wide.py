@@ -14,8 +14,6 @@ inflated, and so is any row with little work. Run it on Linux with Corgi's own P
 only documented calls.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import collections

@@ -10,8 +10,6 @@ The smaller share is the part of the jobs that the less busy of two processes ha
 one idle. With --sleep, the handlers take turns to sleep instead of computing, which tests that on a busy machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

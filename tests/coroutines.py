@@ -1,7 +1,5 @@
 """Starting the coroutines of a node's services from a test."""
 
-from __future__ import annotations
-
 from msgspec.structs import astuple
 
 from corgi.broker.service.waits import result_or

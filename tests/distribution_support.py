@@ -1,7 +1,5 @@
 """Helpers for the tests of the distributions: their metadata, their builds and their dependencies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A client connection for tests that send requests straight to a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ process whose interpreter settings would differ from the server's.
 A forked process cannot show a missing or slow import. Tests of start-up use the ``real_processes`` marker.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

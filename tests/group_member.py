@@ -1,7 +1,5 @@
 """A protocol-level consumer group member that sends heartbeats and commits over a real connection."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A small OpenID provider in a thread of the test: discovery, keys, and the client credentials grant."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -4,8 +4,6 @@
 is ten times a typical cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

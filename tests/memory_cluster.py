@@ -1,7 +1,5 @@
 """The cluster harness of the broker's tests: FIFO links, virtual time, and disks that sync at once or on demand."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

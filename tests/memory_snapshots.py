@@ -1,7 +1,5 @@
 """Nodes for ``memory_cluster`` that keep snapshots in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A single node for request tests: real state machines, no consensus. The test controls time and the value cache."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace

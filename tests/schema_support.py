@@ -1,7 +1,5 @@
 """Schemas, messages in the Confluent wire format, and a small registry on the loopback that serves them."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import io

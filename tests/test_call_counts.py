@@ -4,8 +4,6 @@ A higher count is a performance regression. Raise a bound only for a change that
 an optimization.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

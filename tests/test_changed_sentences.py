@@ -1,7 +1,5 @@
 """The comparison of the manual's promises with those of the last release."""
 
-from __future__ import annotations
-
 import pytest
 from tools.changed_sentences import report
 

@@ -4,8 +4,6 @@ The wheels are built with the locked hatchling, and run on the dependencies of t
 tests/installs has the real installations.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The release script, the changelog and the workflow. tests/installs has the checks of the wheels themselves."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

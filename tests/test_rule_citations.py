@@ -1,7 +1,5 @@
 """Every citation of a consensus rule includes the rule's title, so that a stale number cannot refer to another rule."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

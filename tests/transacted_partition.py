@@ -1,7 +1,5 @@
 """One compacted partition on a ``OneNode``, with transactions, trims and compaction passes under the test's control."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import NamedTuple

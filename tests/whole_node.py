@@ -3,8 +3,6 @@
 An iteration ("turn") handles one event and all the work that it causes.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import struct

@@ -1,7 +1,5 @@
 """A headless Chromium for the browser tests and the screenshots. It must be on PATH, and makes no other connections."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import AsyncIterator

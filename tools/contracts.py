@@ -10,6 +10,8 @@ from typing import cast, override
 
 from grimp import ImportGraph
 from importlinter import Contract, ContractCheck, fields, output
+from importlinter.application import contract_utils
+from importlinter.domain.imports import ImportExpression
 
 
 class PureContract(Contract):
@@ -23,10 +25,13 @@ class PureContract(Contract):
     packages = fields.SetField(subfield=fields.StringField())
     forbidden = fields.SetField(subfield=fields.StringField())
     without = fields.SetField(subfield=fields.StringField(), required=False)
+    ignore_imports = fields.SetField(subfield=fields.ImportExpressionField(), required=False)
 
     @override
     def check(self, graph: ImportGraph, verbose: bool, **kwargs: object) -> ContractCheck:
         """Collect the shortest chain of imports from each offending module."""
+        ignored = cast("list[ImportExpression] | None", self.ignore_imports)
+        contract_utils.remove_ignored_imports(graph, ignored, contract_utils.AlertLevel.ERROR)
         packages = sorted(cast("set[str]", self.packages))
         forbidden = sorted(cast("set[str]", self.forbidden))
         chains = [chain for package in packages for chain in _chains_out(graph, package, forbidden)]

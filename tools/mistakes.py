@@ -7,8 +7,6 @@ For each mistake it runs the named tests, then mypy, then all tests of `make che
 in ten are caught.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

@@ -7,8 +7,6 @@ Run it when a change to timing has altered the course of all seeds. A stale seed
 also checks that the seed passes without the mutant, and exits with 1 if it fails or if no seed detects the mutant.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

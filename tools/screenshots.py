@@ -6,8 +6,6 @@
 The command runs its own ``corgi dev --demo``, unless --url names one. It fails if a page is wider than its window.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

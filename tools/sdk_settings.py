@@ -11,8 +11,6 @@ LINE_MAX = 120
 TEMPLATE = '''\
 """The keyword arguments for topic settings. Generated from ``base/topics/topic_settings`` by: make docs ARGS=--write"""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypedDict
 

@@ -1,7 +1,5 @@
 """What this machine needs for the same bytes without any broker, as a bound for brokers that sync."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

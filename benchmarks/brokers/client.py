@@ -4,8 +4,6 @@ All methods are coroutines, for the asynchronous libraries. Synchronous ones may
 own process.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Base classes for a three-node cluster on the loopback, in its own folder: start, restart and stop."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 A run is the content of the results file. The tables show medians; its rounds and warm-ups stay in that file.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

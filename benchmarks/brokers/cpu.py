@@ -1,7 +1,5 @@
 """The CPU time of other processes, from Linux's process clocks and from /proc."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 They are kept in one folder for later runs. Nothing is installed into the virtual environment.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

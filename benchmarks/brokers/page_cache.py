@@ -1,7 +1,5 @@
 """Control of the page cache before a measurement. It needs no root."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import threading

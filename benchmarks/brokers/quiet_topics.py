@@ -1,7 +1,5 @@
 """A load of many quiet topics, of which each of several librdkafka consumer groups reads some."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -1,7 +1,5 @@
 """Formats figures as Markdown tables. It does no I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The format of the results file: the newest run against Kafka, with every round and warm-up. It does no I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

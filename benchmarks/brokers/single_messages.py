@@ -3,8 +3,6 @@
 All use librdkafka, PARTITIONS partitions, and keyed messages of SIZE bytes.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import struct

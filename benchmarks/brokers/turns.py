@@ -1,7 +1,5 @@
 """Schedules one run: for each workload, both clusters warm up and then take turns, so that noise affects both alike."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

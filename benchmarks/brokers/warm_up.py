@@ -1,7 +1,5 @@
 """The rule that ends a broker's warm-up for one workload."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 ROUNDS = 3

@@ -5,8 +5,6 @@
 It also reads the nodes' CPU time and, in the gap test, kills the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

@@ -3,8 +3,6 @@
 It prints the figures of each workload as JSON. A URL that begins with "http" is that of Restate's ingress.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -6,8 +6,6 @@ DBOS runs a workflow where it is called, which is faster than through one of its
 coroutines and of threads, at several concurrencies, with a connection for each. Its time is that of the faster form.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

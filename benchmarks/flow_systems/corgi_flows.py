@@ -1,7 +1,5 @@
 """The ``workloads`` as an app for ``corgi worker``."""
 
-from __future__ import annotations
-
 from benchmarks.flow_systems.workloads import CHAIN_STEPS, FAN_CHILDREN, increment
 
 import corgi

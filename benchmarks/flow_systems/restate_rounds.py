@@ -3,8 +3,6 @@
 Each runs as it is deployed: a server, a worker process and a caller process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import platform

@@ -1,7 +1,5 @@
 """Measuring DBOS on PostgreSQL, and Corgi on one and on three nodes, in turn. All sync to disk before they answer."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 The results file has one run for each peer. Its "rounds" have each system's figures by workload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import median
 

@@ -1,7 +1,5 @@
 """The five flows that are compared with Restate. ``corgi_flows`` and ``restate_flows`` each define them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 CHAIN_STEPS = 20

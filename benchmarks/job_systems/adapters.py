@@ -4,8 +4,6 @@ Every system stores each job's result, and acknowledges the job only afterwards.
 at once, and whatever polls does so every 5 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

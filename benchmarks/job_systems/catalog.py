@@ -1,7 +1,5 @@
 """The job systems that are compared, and the packages that each needs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 It prints each of its figures as a line of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

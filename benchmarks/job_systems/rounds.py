@@ -1,7 +1,5 @@
 """Measuring the systems in turn. One server, one publisher and one worker are busy at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The servers of the comparison. Both sync to disk before they answer."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

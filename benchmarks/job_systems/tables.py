@@ -1,7 +1,5 @@
 """Formats a run of the job systems as Markdown. It does no I/O."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Counting the handled jobs of a worker's processes, in one small shared file for each."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

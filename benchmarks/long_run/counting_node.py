@@ -7,8 +7,6 @@ With the variable ``SMALL_TABLES``, the node also shrinks the caches and tables 
 light load, the real limits take days to reach, and until then such a table looks like a leak.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

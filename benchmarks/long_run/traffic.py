@@ -4,8 +4,6 @@ It runs until SIGTERM, or until its stdin closes. Every key, ID and temporary na
 All messages are kept for ``KEPT_MS`` only, so the stored data stops growing early in a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

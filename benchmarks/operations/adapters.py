@@ -1,7 +1,5 @@
 """The calls of programs that use a task framework. ``peers.py`` measures their workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

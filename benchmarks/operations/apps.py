@@ -1,7 +1,5 @@
 """An app's functions, and their dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 
 import corgi

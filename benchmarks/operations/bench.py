@@ -1,7 +1,5 @@
 """The list of cases, and a node on which their rows are measured."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

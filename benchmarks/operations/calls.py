@@ -1,7 +1,5 @@
 """The values and the ways of calling that the cases share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable

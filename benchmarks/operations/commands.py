@@ -1,7 +1,5 @@
 """The ``corgi`` command, and the start of programs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Flows of many shapes, one large and many small."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

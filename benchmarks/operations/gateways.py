@@ -1,7 +1,5 @@
 """The HTTP API and SQS."""
 
-from __future__ import annotations
-
 import asyncio
 
 import corgi

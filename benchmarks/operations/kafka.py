@@ -1,7 +1,5 @@
 """Kafka's protocol, through librdkafka."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Messages and jobs through the asynchronous and the blocking SDK."""
 
-from __future__ import annotations
-
 import asyncio
 
 import corgi

@@ -1,7 +1,5 @@
 """The stored outbox, on SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

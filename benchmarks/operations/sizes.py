@@ -1,7 +1,5 @@
 """Many interfaces beside large values, many topics or a backlog."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

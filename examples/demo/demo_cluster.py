@@ -1,7 +1,5 @@
 """The demos' cluster. Its timeouts are long, so that a slow or busy machine only makes a demo take longer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

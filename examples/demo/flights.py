@@ -5,8 +5,6 @@ the flights as they arrive. Halfway it kills the busiest leader with SIGKILL, an
 every record and the order for each aircraft, and exits with 1 if anything is wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """The record of one run of the job queue demo, and its verification."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

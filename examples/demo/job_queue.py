@@ -6,8 +6,6 @@ the busiest leader are killed with SIGKILL on the way. The demo then verifies th
 dead-lettered, that its trace says so, and that the disk space came back. It exits with 1 otherwise.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 Usage: python job_worker.py SERVERS LOG_FILE. It exits on SIGTERM, or when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """The steps and the verification of the streaming demo: publish, consume, kill, restart, read again, compare."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import time

@@ -4,8 +4,6 @@
 imports nothing that the interpreter has not loaded already.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Helpers for backup tests: running the commands, restoring a local cluster, and an S3 server."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A small S3 server in a thread, with faults. It also speaks the similar XML API of Google Cloud Storage."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Backups of real clusters, restored onto new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

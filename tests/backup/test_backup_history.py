@@ -1,7 +1,5 @@
 """A backup of five nodes during transactions and a failover, restored onto other numbers of nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

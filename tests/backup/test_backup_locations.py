@@ -1,7 +1,5 @@
 """How the backup commands find their location."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

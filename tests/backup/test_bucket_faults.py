@@ -1,7 +1,5 @@
 """Buckets that throttle, hang or lack features, and the settings with which they are reached."""
 
-from __future__ import annotations
-
 import ssl
 from base64 import b64decode
 from datetime import timedelta

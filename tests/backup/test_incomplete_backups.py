@@ -1,7 +1,5 @@
 """Backups of a cluster whose object store lacks objects."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Messages of 10 MiB and LogAppendTime in a real cluster: failover, catch-up, spools, compaction and backups."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -1,7 +1,5 @@
 """The state with which a restored or recovered cluster meets the clients of the old one."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import CorgiError

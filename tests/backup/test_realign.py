@@ -1,7 +1,5 @@
 """Repairs after a recovery in which the Paxos groups' logs end at different moments."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.command import CommandKind, encode_data

@@ -1,7 +1,5 @@
 """Merging the logs of surviving nodes, on folders whose records are written by hand."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What every kind of store must do."""
 
-from __future__ import annotations
-
 import errno
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The import fails with a remedy if aiokafka's private codec is missing or has changed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

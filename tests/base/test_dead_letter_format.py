@@ -1,7 +1,5 @@
 """Dead-letter topic names and encoding: every group has a name, and every message fits."""
 
-from __future__ import annotations
-
 import random
 
 import cramjam

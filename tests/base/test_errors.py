@@ -1,7 +1,5 @@
 """Error codes: the type that programs are checked by names those of the table, and nothing else."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from corgi.base.errors import BY_CODE, Code

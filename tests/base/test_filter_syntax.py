@@ -1,7 +1,5 @@
 """The syntax of filters, and matching."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

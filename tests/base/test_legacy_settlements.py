@@ -1,7 +1,5 @@
 """The forms of settlements that releases before 0.6.0 write and read. Their texts here must never change."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

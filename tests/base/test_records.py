@@ -1,7 +1,5 @@
 """Records into batches and back: Kafka's format, every codec, every quirk of the compiled one, every kind of damage."""
 
-from __future__ import annotations
-
 import gzip
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Nodes that start in pre-started Python interpreters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A request of ``corgi store`` is answered even if its node stops leading while it runs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The time limits of transfers adapt to an object store that is merely slow."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from corgi.base.errors import CorgiError

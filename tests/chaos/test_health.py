@@ -1,7 +1,5 @@
 """When a chaos run considers its cluster healed, and how long it waits for that."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The chaos run's check for events that are missing from traces."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """How feature levels are reported to users."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.ids import NodeId

@@ -1,7 +1,5 @@
 """Tables that are long, or fit the screen, are padded without rich's layout, and look the same."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands that an operator runs on a node's machine, against a cluster with TLS and authentication."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """``corgi sub`` with a schema registry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

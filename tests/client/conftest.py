@@ -4,8 +4,6 @@
 ``servers`` or ``real_mq``: one embedded broker per module, on which each test has its own topic.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Iterator
 

@@ -1,7 +1,5 @@
 """Helpers for tests of a virtual cluster whose disks are full."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

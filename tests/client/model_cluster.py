@@ -8,8 +8,6 @@ The log follows the broker's rules for an idempotent producer (KIP-98):
 - Everything else is rejected without side effects.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any

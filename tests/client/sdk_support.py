@@ -1,7 +1,5 @@
 """Helpers for the tests of the public SDK against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parsing of user-supplied durations, times and modes."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Full disks refuse new messages, while consumers and operators can still drain and steer the backlog."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from unittest import mock

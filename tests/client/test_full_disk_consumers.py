@@ -1,7 +1,5 @@
 """Every kind of the SDK's consumers joins, works and settles on full disks, wherever its topics are placed."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

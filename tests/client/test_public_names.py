@@ -1,7 +1,5 @@
 """Every public name is declared for type checkers, and every public value and exception can be pickled and copied."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import dataclasses
@@ -146,3 +144,14 @@ def test_synchronous_timers_survive(servers: str, name: str, duplicate: Callable
         else:
             again.cancel()
             assert mq.timers.list(name).total == 0
+
+
+def test_every_signature_can_be_read(mq) -> None:
+    """``help`` and ``create_autospec`` evaluate annotations, in which a method such as ``list`` hides the built-in."""
+    kinds = [*[getattr(corgi, name) for name in corgi.__all__], *map(type, vars(mq).values())]
+    methods = [
+        one for kind in kinds if inspect.isclass(kind) for _, one in inspect.getmembers(kind, inspect.isfunction)
+    ]
+    assert type(mq.topics).list in methods
+    for method in methods:
+        assert inspect.signature(method).parameters is not None

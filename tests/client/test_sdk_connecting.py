@@ -1,7 +1,5 @@
 """Connecting and closing with the public SDK, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Publishing with the public SDK, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta

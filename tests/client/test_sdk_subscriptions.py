@@ -1,7 +1,5 @@
 """Subscriptions of the public SDK, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from dataclasses import dataclass

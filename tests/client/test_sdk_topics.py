@@ -1,7 +1,5 @@
 """Managing topics with the public SDK, and reading compacted ones, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

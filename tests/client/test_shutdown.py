@@ -1,7 +1,5 @@
 """Graceful and abrupt shutdown of a client: pending messages are stored or reported as lost, and no call hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

@@ -1,7 +1,5 @@
 """The reserve of a full disk renews itself through the spare segment."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

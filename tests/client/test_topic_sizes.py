@@ -1,7 +1,5 @@
 """The stored sizes of topics, in the SDK, the status and the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Topics with typed values."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each call must raise an error that names the argument. It must not hang, raise a bare TypeError, or break the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each line that must be rejected has an ignore comment. If mypy accepts the line, it reports the comment as unused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

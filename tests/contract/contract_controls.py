@@ -3,8 +3,6 @@
 After a change, run ``python tests/contract/contract_controls.py`` to update the guide.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from pathlib import Path
 from typing import NamedTuple

@@ -6,8 +6,6 @@ takes the options ``key``, ``priority`` and ``expires_s``, unless the driver is 
 Through the gateway, it also takes the ``token`` of a caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """The processes of the contract suite: one cluster, gateway and publisher, and the workers of every framework."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The scenarios that every worker must pass, whatever its framework. Each counts every start of every task."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -3,8 +3,6 @@
 A bystander in the same state shows that a control for one task affects no other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Scenarios in which the end of a task must reach its framework despite another circumstance."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, wraps
 

@@ -4,8 +4,6 @@ Nothing depends on the machine's speed: an outage ends only after each call that
 that should succeed have no limit.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

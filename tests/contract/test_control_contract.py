@@ -4,8 +4,6 @@
 that CONTRACT selects.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from itertools import starmap

@@ -1,7 +1,5 @@
 """The wheel of the previous release beside today's code: its SDK, its gateway, its nodes and its mirror."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

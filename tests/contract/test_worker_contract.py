@@ -4,8 +4,6 @@
 also list drivers, as in ``CONTRACT=taskiq,run pytest tests/contract -k poison``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 

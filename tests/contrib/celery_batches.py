@@ -1,7 +1,5 @@
 """Tasks for a worker whose batches of results a test counts, holds back or refuses, through files in a folder."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

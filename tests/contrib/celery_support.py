@@ -1,7 +1,5 @@
 """Worker processes, and a cluster with outages, for the tests of Celery."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import shutil

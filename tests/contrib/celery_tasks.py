@@ -3,8 +3,6 @@
 It does not import Corgi, like a packaged application.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A broker, and a database of each kind: SQLite, and PostgreSQL where its server is installed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A consumer to be killed during a transaction. Before each commit, it prints a line and waits for one."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

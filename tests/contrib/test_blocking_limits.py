@@ -3,8 +3,6 @@
 The callers wait in virtual time, so the limits are measured exactly, and a row takes milliseconds.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

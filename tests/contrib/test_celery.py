@@ -1,7 +1,5 @@
 """Celery on Corgi, with real worker processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The result backend's chords and large task bodies, without a worker process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The tasks that real Celery workers have prefetched, through shutdowns, crashes and outages."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

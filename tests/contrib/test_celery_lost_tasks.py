@@ -1,7 +1,5 @@
 """Celery tasks without `acks_late` whose worker dies or is cut off."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """The migration guide's recipe keeps the order of Redis priorities, where 0 and no priority are the most urgent."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Celery's publishers and result backend while the cluster is stalled, down or replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

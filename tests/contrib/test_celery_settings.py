@@ -1,7 +1,5 @@
 """Celery's URLs and options."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 

@@ -1,7 +1,5 @@
 """A process's first call starts the client's thread, which may be slow, or fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which queues a Dramatiq worker consumes after its process has sent to them."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 import dramatiq

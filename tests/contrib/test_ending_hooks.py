@@ -1,7 +1,5 @@
 """How an ending reaches each framework: its signals and middleware, and everything that waits for the task."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How workers judge end notices, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

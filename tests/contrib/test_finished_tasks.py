@@ -1,7 +1,5 @@
 """What follows a task's function: storing its result, its retry or its next step."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from itertools import chain, repeat
 from unittest import mock

@@ -1,7 +1,5 @@
 """What Celery and Dramatiq do without options: context variables, unroutable tasks, and the limits of waits."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

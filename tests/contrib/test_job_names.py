@@ -1,7 +1,5 @@
 """Queue names as topic names."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The per-process client and the result store of the task framework adapters."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

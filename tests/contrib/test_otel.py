@@ -1,7 +1,5 @@
 """Spans of OpenTelemetry around handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

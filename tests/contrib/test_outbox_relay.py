@@ -1,7 +1,5 @@
 """The relay of an outbox, in virtual time, with a table in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

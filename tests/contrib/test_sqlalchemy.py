@@ -1,7 +1,5 @@
 """Results and checkpoint in one transaction of the user's database, whatever happens in between."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

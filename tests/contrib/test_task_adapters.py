@@ -3,8 +3,6 @@
 ``tests/contract`` covers their worker processes, and how those behave through faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Every adapter takes the same worker options, and opens its receivers with them."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager

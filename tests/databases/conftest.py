@@ -1,7 +1,5 @@
 """A broker, and a fresh database for each test. Parametrize ``driver`` with ``sql_servers.case``, and use ``url``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4

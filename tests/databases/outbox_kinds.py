@@ -1,7 +1,5 @@
 """The kinds of outbox that ``test_outbox_contract`` runs, and a shop whose rows and messages must agree."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

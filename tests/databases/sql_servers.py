@@ -1,7 +1,5 @@
 """Private PostgreSQL and MariaDB servers on the loopback, and the usual drivers of each database."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

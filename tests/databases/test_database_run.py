@@ -1,7 +1,5 @@
 """The contract of `Database.run`: each message is exactly one row or one dead letter."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

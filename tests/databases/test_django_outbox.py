@@ -1,7 +1,5 @@
 """Django's option OUTBOX on real databases. The checks are in ``django_outbox_scenario``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What every kind of outbox promises on every database: rows and messages agree, and the application is undisturbed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The flush before an outbox's `publish` writes all that it can, and the commit stores the same rows as without it."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship

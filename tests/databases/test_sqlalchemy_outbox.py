@@ -1,7 +1,5 @@
 """The outbox with prepared messages, beyond ``test_outbox_contract``. ``test_outbox_relay`` covers its relay."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

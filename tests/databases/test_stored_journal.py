@@ -1,7 +1,5 @@
 """Which claims in the journal of a stored outbox are valid, and how it reacts to a topic that changes."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 

@@ -1,7 +1,5 @@
 """What only the stored outbox promises, with real clients and processes. See also ``test_stored_relay``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

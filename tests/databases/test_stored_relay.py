@@ -1,7 +1,5 @@
 """The relay of a stored outbox: real databases, and a cluster in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """A partition log as a plain list, and a disk that answers when the test says so."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

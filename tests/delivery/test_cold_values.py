@@ -1,7 +1,5 @@
 """Values from the disk: read once, bounded, in turn, and never for those who left."""
 
-from __future__ import annotations
-
 import pytest
 from fake_logs import FakeDisk, FakeLog, Waiter
 

@@ -1,7 +1,5 @@
 """The schedule: clients in turn, bounds per turn, slow clients aside."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.core.delivery import limits, turns

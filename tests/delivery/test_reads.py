@@ -1,7 +1,5 @@
 """Gathering batches: whole, patched, bounded, and equal to a naive twin for any cut."""
 
-from __future__ import annotations
-
 from fake_logs import FakeDisk, FakeLog, Waiter
 from hypothesis import given
 from hypothesis import strategies as st

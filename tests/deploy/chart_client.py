@@ -3,8 +3,6 @@
 From its start until the command ``check``, it publishes numbered messages ten times a second. A failed publish ends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

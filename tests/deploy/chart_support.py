@@ -1,7 +1,5 @@
 """Rendering the Helm chart, and running the other programs that check deployment files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

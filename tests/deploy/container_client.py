@@ -4,8 +4,6 @@ Its argument is a JSON object: the addresses "sdk", "kafka" and "http" and, for 
 the "folder" of corgi cluster init.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import secrets

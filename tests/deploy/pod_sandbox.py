@@ -4,8 +4,6 @@ A ``Network`` is a user namespace with a bridge and no route out. Each ``Sandbox
 bridge. A process in it runs as an unprivileged user, on a read-only root with only Python, Corgi and its mounts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import shlex

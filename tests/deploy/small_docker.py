@@ -4,8 +4,6 @@ The host is a network of its own, without a route to the containers, as with Doc
 proxy on the host's loopback. The image is this checkout, with the settings of the Containerfile.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

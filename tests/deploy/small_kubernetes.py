@@ -4,8 +4,6 @@ Each container runs with the arguments, environment and mounts of the rendered c
 resource limits, file ownership, Service addresses and Ingress controllers are not modelled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

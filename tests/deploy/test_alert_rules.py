@@ -1,7 +1,5 @@
 """The alert rules and the dashboard, evaluated by promtool on scrapes of a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The chart's values for identity providers, as the nodes and the gateway read them."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The manifests that the Helm chart renders."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The chart's values for external clients, security contexts, labels, placement, volumes and monitoring."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The Helm chart's pods, run as processes in namespaces: installing, resizing, losing volumes and upgrading."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

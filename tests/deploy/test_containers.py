@@ -1,7 +1,5 @@
 """The manual's commands for Docker, Compose and Testcontainers, with clients on the host and in another container."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The unit, the image and the Compose file, checked by their own tools and run as real nodes, without containers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -16,8 +16,6 @@ Two comments in a page control the test:
 - ``<!-- prints: TEXT -->`` anywhere requires TEXT in the output of the page.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import gc

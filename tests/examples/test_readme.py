@@ -1,7 +1,5 @@
 """The README's job queue runs with its commands, and does what the text below it says."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

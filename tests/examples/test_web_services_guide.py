@@ -1,7 +1,5 @@
 """The programs of docs/guides/web-services.md: the service as its server would call it, and the one without asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -8,8 +8,6 @@ An input that breaks the target is written to ``crash-…`` in the current folde
 ``corpus/TARGET``, where it becomes a permanent regression test.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

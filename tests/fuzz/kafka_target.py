@@ -4,8 +4,6 @@ The node is real except for consensus, and has one topic. Each request is proces
 clock advances, so that requests waiting for new data, group members or a timeout also complete.
 """
 
-from __future__ import annotations
-
 import importlib
 import struct
 import types

@@ -1,7 +1,5 @@
 """Fuzz targets for the native login: unauthenticated frames sent to a node, and a node's challenge to a client."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fuzz targets for what a mirror reads from its source."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix

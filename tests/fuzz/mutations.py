@@ -5,8 +5,6 @@ A failure therefore shrinks to the edits that cause it.
 An edit's position is a fraction of the input length (in 65,536ths), so it applies to an input of any size.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ A target's ``run`` takes arbitrary bytes and either returns or raises one of its
 bug. Checksums stop most mutations before they reach the parser, so some targets recompute the checksums of their input.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Fuzz targets for connection URLs, invitation files, and unauthenticated bytes sent to a TLS port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -5,8 +5,6 @@ code; only time, links and processes are simulated. The simulator knows the true
 death takes to reach all members, and detect live members that are declared dead.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial

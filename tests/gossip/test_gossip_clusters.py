@@ -1,7 +1,5 @@
 """Gossip with 200 members: detection time, bandwidth, and the absence of false positives."""
 
-from __future__ import annotations
-
 import pytest
 
 from effort import CAMPAIGN

@@ -1,7 +1,5 @@
 """Gossip with a few members that die, pause, restart or are removed."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.gossip import Kind, Packet, Rumour, Status

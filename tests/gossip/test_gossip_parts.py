@@ -1,7 +1,5 @@
 """The components of a gossip member in isolation: probes, suspicions, rumours, and their byte budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.gossip import RUMOURS_MAX, Rumour, Status

@@ -3,8 +3,6 @@
 Arguments: the adapter, the cluster's address, a topic prefix, and a token. It prints whether each process has asked.
 """
 
-from __future__ import annotations
-
 import sys
 
 if sys.argv[1] == "celery-gevent":

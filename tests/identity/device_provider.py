@@ -1,7 +1,5 @@
 """The provider of the tests, with the device authorization grant, rotating refresh tokens, and revocation."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

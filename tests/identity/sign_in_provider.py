@@ -1,7 +1,5 @@
 """The test provider with the authorization code flow, refresh tokens that rotate, and revocation."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html

@@ -1,7 +1,5 @@
 """The checks of access tokens, and tokens shaped like those of the common providers."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """Signing in to the console with a provider, against a node process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

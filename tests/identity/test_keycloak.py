@@ -1,7 +1,5 @@
 """A real Keycloak, set up by the commands of its guide, serves every way to log in."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

@@ -1,7 +1,5 @@
 """``corgi login`` and ``corgi logout``: the device flow, the saved login, and the commands that use it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

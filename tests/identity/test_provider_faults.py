@@ -3,8 +3,6 @@
 The SDK, the console and `corgi login` ask the provider for a token. The other ways bring one that they already have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import html
 import itertools

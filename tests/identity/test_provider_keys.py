@@ -1,7 +1,5 @@
 """A node's copy of a provider's keys: rotation, outages, restarts, and the bounds on requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

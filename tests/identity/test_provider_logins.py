@@ -1,7 +1,5 @@
 """Logins with a provider's tokens on a node process: the SDK, HTTP, Kafka clients and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

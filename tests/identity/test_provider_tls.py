@@ -1,7 +1,5 @@
 """Requests to a provider over HTTPS."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 

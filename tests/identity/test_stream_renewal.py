@@ -1,7 +1,5 @@
 """The renewal of a gateway's streams, on a node whose clock the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Where a client's tokens come from, and when it asks for the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

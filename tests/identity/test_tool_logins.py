@@ -1,7 +1,5 @@
 """The mirror and the framework adapters with a provider's tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

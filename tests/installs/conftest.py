@@ -1,7 +1,5 @@
 """The sources that all installations of a test run share, and an empty environment for each test."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -3,8 +3,6 @@
 Each function takes an installation and the address of an empty cluster.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

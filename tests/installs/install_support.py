@@ -4,8 +4,6 @@ No installer sees a package index together with Corgi's names. The dependencies 
 versions, and each installation has only that folder.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Airflow's CeleryExecutor on Corgi, with only the settings of the Celery guide."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

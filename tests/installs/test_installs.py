@@ -1,7 +1,5 @@
 """Each installation in the manual runs the first example of its guide, with nothing else in its environment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import first_examples

@@ -1,7 +1,5 @@
 """The check of `make wheels`, on a package that has a wheel for only one platform."""
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 

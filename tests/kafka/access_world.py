@@ -1,7 +1,5 @@
 """Helpers for access control tests: users, their resources, and the responses that they get from each API."""
 
-from __future__ import annotations
-
 import datetime
 import importlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Kafka's requests that create topics, and describe or alter settings."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A cluster of three real nodes for Kafka's own clients. A module's tests share it and use their own topics."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A consumer that sends Fetch requests as bytes, with or without a session."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import uuid

@@ -3,8 +3,6 @@
 clients/README.md describes the programs. `make clients` builds those that are not written in Python.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import queue

@@ -1,7 +1,5 @@
 """Helpers for tests of consumer groups with real Kafka clients."""
 
-from __future__ import annotations
-
 import asyncio
 
 from confluent_kafka import Producer

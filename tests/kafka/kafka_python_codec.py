@@ -1,7 +1,5 @@
 """kafka-python's codec for Kafka messages, built from Kafka's schemas. It is a second reference in addition to kio."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import warnings

@@ -1,7 +1,5 @@
 """A single node and a byte-level Kafka client, which uses Kafka's own schemas (kio) for encoding and decoding."""
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Callable, Sequence

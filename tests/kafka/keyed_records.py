@@ -1,7 +1,5 @@
 """Keyed test records, and reading them back with confluent-kafka."""
 
-from __future__ import annotations
-
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
 COUNT = 300

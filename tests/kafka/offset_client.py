@@ -1,7 +1,5 @@
 """A byte-level client of Kafka's offset APIs, which works with a node in memory and with a real single broker."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import uuid

@@ -1,7 +1,5 @@
 """Users with known passwords, and aiokafka's SCRAM client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One broker of Apache Kafka, as the reference in differential tests."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

@@ -3,8 +3,6 @@
 Each client runs in its own process, with the settings that the Kafka guide recommends.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

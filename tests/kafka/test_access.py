@@ -1,7 +1,5 @@
 """Unit tests of access control rules."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Authorization in every API: forbidden requests get the error code of their resource type, and allowed ones pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Kafka operation that is required by APIs that filter their responses or have handwritten codecs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from uuid import UUID
 

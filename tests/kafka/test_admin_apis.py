@@ -1,7 +1,5 @@
 """The admin APIs in every version, encoded and decoded with Kafka's own schemas."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Kafka's own administration clients, unmodified, against three nodes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Stock idempotent producers whose every batch is stored, but reported as timed out at its first attempt."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, closing
 

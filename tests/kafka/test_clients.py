@@ -1,7 +1,5 @@
 """Unmodified Kafka clients against three nodes. Each of them, and Corgi's SDK, reads what the others publish."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

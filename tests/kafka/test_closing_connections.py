@@ -1,7 +1,5 @@
 """A connection that the node closes by choice first gets the responses to its accepted requests."""
 
-from __future__ import annotations
-
 import pytest
 from access_world import produce
 from fetch_world import Consumer, Position

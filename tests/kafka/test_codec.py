@@ -1,7 +1,5 @@
 """Corgi's Kafka message declarations against Kafka's own schemas: each side must decode what the other encodes."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import struct

@@ -1,7 +1,5 @@
 """Fetch and ListOffsets on logs with compaction, trims and transactions, compared with naive models."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """ConsumerGroupHeartbeat and ConsumerGroupDescribe, and how other APIs report these groups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

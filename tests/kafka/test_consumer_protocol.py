@@ -1,7 +1,5 @@
 """Kafka's consumer protocol (KIP-848): three clients in one group, while members come and go and nodes are killed."""
 
-from __future__ import annotations
-
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic

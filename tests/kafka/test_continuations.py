@@ -1,7 +1,5 @@
 """Idempotent producers whose partition does not know them, as after their topic was created again."""
 
-from __future__ import annotations
-
 import pytest
 from access_world import produced
 from kafka_world import KafkaClient, KafkaNode

@@ -1,7 +1,5 @@
 """Stock clients read a mirror's copy of a transactional topic, in which batches without records end the gaps."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from types import SimpleNamespace

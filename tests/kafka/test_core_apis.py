@@ -1,7 +1,5 @@
 """ApiVersions, Metadata, Produce, Fetch and ListOffsets in every version, encoded and decoded with Kafka's schemas."""
 
-from __future__ import annotations
-
 import datetime
 import struct
 import uuid

@@ -1,7 +1,5 @@
 """DescribeConfigs reports a topic's settings as they were written, so that a declarative tool sees no difference."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real clients behind a proxy that delays an EndTxn until the producer's next transaction is about to end."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

@@ -1,7 +1,5 @@
 """OffsetForLeaderEpoch: consumers that move to another leader learn where an epoch ended."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -4,8 +4,6 @@ The sets hold the codes that the Java client, librdkafka, aiokafka and franz-go 
 at least one of them: it throws, fails the consumer, or aborts a transaction whose commit was in progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

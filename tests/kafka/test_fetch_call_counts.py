@@ -1,7 +1,5 @@
 """Python function calls per Kafka fetch. They must not grow with the number of quiet partitions."""
 
-from __future__ import annotations
-
 import cProfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real consumers with fetch sessions (KIP-227) and with a rack (KIP-392), while nodes and topics go away."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fetch sessions (KIP-227), and the partitions that a node keeps for clients without them."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """A consumer's long-lived fetch state, compared with a twin that asks on a new connection each time."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from types import SimpleNamespace

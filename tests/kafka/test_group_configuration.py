@@ -1,7 +1,5 @@
 """Group settings, pattern subscriptions and assignors, through Kafka's APIs on one node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Coordinator failover in a group of Kafka clients: the members continue without rejoining."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Operators' tools on running consumer groups: looking changes nothing, and offsets of old topics can be deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

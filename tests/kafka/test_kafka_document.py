@@ -1,7 +1,5 @@
 """The Kafka pages of the manual list every API with its versions, and every topic and group setting."""
 
-from __future__ import annotations
-
 import fnmatch
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Consumer groups of Kafka's own clients, unmodified, against three nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The Kafka listener over real sockets: the resources that a connection may use, and when it is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Kafka framing: any split of the stream yields the same requests, and memory use follows the bytes received."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

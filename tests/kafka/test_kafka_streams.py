@@ -1,7 +1,5 @@
 """A stateful, exactly-once Kafka Streams application (clients/streams), through a killed node and a state restore."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Transactions of real Kafka clients against three nodes: atomic visibility and fencing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiokafka

@@ -1,7 +1,5 @@
 """Responses that list everything are built in steps across event loop iterations, and are not built twice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

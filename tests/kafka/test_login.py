@@ -1,7 +1,5 @@
 """A Kafka connection before authentication: which requests are accepted in which order, and how it is closed."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any

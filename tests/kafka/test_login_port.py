@@ -1,7 +1,5 @@
 """Logins over real sockets: resource and time limits before authentication, and password checks off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import threading

@@ -1,7 +1,5 @@
 """In-memory topics through Kafka clients: created and described with a Corgi-specific key, and used like any topic."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

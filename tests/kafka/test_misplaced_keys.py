@@ -1,7 +1,5 @@
 """Kafka producers whose partitioner differs from the topic's: the status warning, and acks=0."""
 
-from __future__ import annotations
-
 import datetime
 from itertools import batched
 

@@ -1,7 +1,5 @@
 """SASL/OAUTHBEARER and the renewal of its sessions (KIP-368), on one node."""
 
-from __future__ import annotations
-
 import pytest
 from foreign import each, run
 from kafka_world import KafkaNode, fields_of, request

@@ -1,7 +1,5 @@
 """The rules of Kafka's offset APIs. Each test runs against a node in memory and, in the campaign, against Kafka."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Kafka's offsets where Kafka is no reference: beside native consumers, and in parts."""
 
-from __future__ import annotations
-
 import pytest
 from offset_client import OffsetClient
 from transactional_producer import node_at

@@ -1,7 +1,5 @@
 """The one leader of clients that send version 6 of Metadata, on five nodes with three replicas, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Unmodified Kafka clients in other languages against three nodes."""
 
-from __future__ import annotations
-
 import pytest
 from foreign import CLIENTS, Member, each, follow, needs, run
 from group_support import PARTITIONS, coordinator_of, publish

@@ -1,7 +1,5 @@
 """What sets a provider's subjects and groups apart from local users: omitted groups, lockouts and their long names."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from kafka_world import KafkaNode

@@ -1,7 +1,5 @@
 """The joint rights of a token's subject and groups, and the work that its connection can cause."""
 
-from __future__ import annotations
-
 import pytest
 from kafka_world import KafkaNode
 

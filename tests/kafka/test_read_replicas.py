@@ -1,7 +1,5 @@
 """Consumers with a rack (KIP-392), on three nodes in virtual time. Node 1 leads, and node N has the label host-N."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Batches of an idempotent producer that have the sequence numbers of a stored batch."""
 
-from __future__ import annotations
-
 import pytest
 from access_world import produce
 from transactional_producer import Producer, node_at

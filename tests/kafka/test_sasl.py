@@ -1,7 +1,5 @@
 """The SASL mechanisms without a connection: the RFC's example, a third-party client, and unexpected input."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """librdkafka and the SDK's workers in one consumer group."""
 
-from __future__ import annotations
-
 import pytest
 from confluent_kafka import Consumer
 

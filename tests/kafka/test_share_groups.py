@@ -1,7 +1,5 @@
 """Share groups of three clients at once, on a topic with queues, while consumers and a node are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """The short path for a Produce with one batch, compared with the general code."""
 
-from __future__ import annotations
-
 import struct
 from types import SimpleNamespace
 

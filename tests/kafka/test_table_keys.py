@@ -1,7 +1,5 @@
 """Tables that librdkafka writes and administers with its defaults."""
 
-from __future__ import annotations
-
 import pytest
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewPartitions

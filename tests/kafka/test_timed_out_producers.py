@@ -1,7 +1,5 @@
 """Stock producers continue after their transaction has timed out."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import ExitStack, closing

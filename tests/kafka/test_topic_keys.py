@@ -3,8 +3,6 @@
 kafka_4_4_topic_defaults.json has the names and defaults that LogConfig.configKeys() returns in Kafka 4.4.0.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The transaction APIs in every version on one node, encoded and decoded with Kafka's own schemas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

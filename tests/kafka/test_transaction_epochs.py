@@ -1,7 +1,5 @@
 """Kafka's transaction protocol 2 (KIP-890) on one node: an epoch for each transaction, and implicit joins."""
 
-from __future__ import annotations
-
 import pytest
 from access_world import produce, produced
 from kafka_world import KafkaNode, decoded, encoded, fields_of, request

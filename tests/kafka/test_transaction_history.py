@@ -4,8 +4,6 @@ Three transactional librdkafka producers commit and abort continuously while a r
 different client reads everything again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A transactional producer continues after a timeout or a lost response, unless another has taken its ID."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import msgspec

@@ -1,7 +1,5 @@
 """Authentication and authorization of real Kafka clients on three nodes, for each SASL mechanism."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A transactional producer for tests of the Kafka API on one node."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

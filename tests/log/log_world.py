@@ -1,7 +1,5 @@
 """An in-memory log for tests, with segments in byte arrays, a manually driven journal, and simulated crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot

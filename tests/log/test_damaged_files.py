@@ -1,7 +1,5 @@
 """Damaged snapshots, spool files and segments are refused or reported, and never read as valid data."""
 
-from __future__ import annotations
-
 import struct
 
 import crc32c

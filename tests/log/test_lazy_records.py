@@ -1,7 +1,5 @@
 """Lazy records: which batches need no sync, when records are reported, and what survives a power loss."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

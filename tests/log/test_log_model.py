@@ -1,7 +1,5 @@
 """Model-based tests of the log: synced records survive any crash, and recovery never invents a record."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

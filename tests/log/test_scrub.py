@@ -1,7 +1,5 @@
 """The scrubber: it finds the same damage as a recovery scan, and keeps each read within its size limit."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from hypothesis import given, settings

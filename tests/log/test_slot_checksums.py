@@ -1,7 +1,5 @@
 """The checksums of the slot table, in memory and in snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

@@ -1,7 +1,5 @@
 """The journal's short path for small records, compared with the general layout."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from log_world import Log, accept, state

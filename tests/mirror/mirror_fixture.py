@@ -1,7 +1,5 @@
 """A source, a target and a mirror between them, all in the test's process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

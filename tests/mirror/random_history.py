@@ -4,8 +4,6 @@ A seeded history runs against the source while a mirror comes and goes. After th
 each consumer group must get the same messages from both clusters, unless the promotion has named it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

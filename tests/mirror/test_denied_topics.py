@@ -1,7 +1,5 @@
 """A mirror that may not set a setting, or may not copy one of its topics."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 

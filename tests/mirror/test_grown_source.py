@@ -1,7 +1,5 @@
 """Mirroring between clusters to which Paxos groups were added."""
 
-from __future__ import annotations
-
 import pytest
 from mirror_fixture import two_clusters
 

@@ -1,7 +1,5 @@
 """The mirror's Kafka client against scripted brokers, which follow the protocol's rules for sessions and quotas."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from contextlib import asynccontextmanager

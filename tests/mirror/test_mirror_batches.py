@@ -1,7 +1,5 @@
 """Preparing fetched batches, and the decisions about one partition."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

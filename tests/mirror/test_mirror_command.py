@@ -1,7 +1,5 @@
 """``corgi mirror`` as a process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Every partition of a lane gets its turn, whatever the others do."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

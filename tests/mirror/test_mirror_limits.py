@@ -1,7 +1,5 @@
 """Changes that a copy refuses, and messages that a dry run finds uncopyable."""
 
-from __future__ import annotations
-
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType

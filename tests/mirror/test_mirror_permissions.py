@@ -1,7 +1,5 @@
 """The permissions that a mirror needs in its source and its target."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Selecting topics, translating their settings and ACLs, and planning."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """The mirror against Apache Kafka, and the migration example."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

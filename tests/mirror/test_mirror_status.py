@@ -1,7 +1,5 @@
 """The status of a mirror: everything that it has selected is shown as protected, or with the reason why not."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Copies of compacted topics that are behind for longer than delete.retention.ms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """A mirror between two nodes. Each test of ``world`` runs with both kinds of source."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """After a promotion, every consumer gets what the source would have given it, or the promotion says why not."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A standby follows the users of its primary, and keeps its own."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

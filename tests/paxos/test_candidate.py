@@ -1,7 +1,5 @@
 """A candidate's handling of a promise that arrives in several chunks, possibly more than once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

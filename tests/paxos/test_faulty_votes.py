@@ -1,7 +1,5 @@
 """Faulty votes: a vote with a damaged record is not treated as absent (docs/adr/0005-storage-that-heals.md)."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

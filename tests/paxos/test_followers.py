@@ -1,7 +1,5 @@
 """Replication from a leader to its followers: ordering, the send window, and retransmission of overdue Accepts."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The founding protocol: single cases, and random schedules with crashes, lost disks and late messages."""
 
-from __future__ import annotations
-
 import random
 from itertools import permutations
 

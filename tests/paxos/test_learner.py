@@ -1,7 +1,5 @@
 """When a follower requests chosen values, and how many. It does not request values that will arrive anyway."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

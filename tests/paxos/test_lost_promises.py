@@ -1,7 +1,5 @@
 """In-flight promises of a lost disk: they must not lead to a conflicting election once the node votes again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.ids import NodeId

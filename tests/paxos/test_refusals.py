@@ -1,7 +1,5 @@
 """A replica's handling of malformed, stale and repeated messages, and of attempts that time out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

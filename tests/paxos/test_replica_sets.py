@@ -1,7 +1,5 @@
 """Replica set changes in a running Paxos group. The tests reproduce ways in which other systems lost data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

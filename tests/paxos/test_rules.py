@@ -1,7 +1,5 @@
 """One test per rule of docs/internals/consensus.md, on in-memory nodes. Each test's docstring states its rule."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -4,8 +4,6 @@ They include a log that records its releases, manually controlled syncers, and a
 has reached the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

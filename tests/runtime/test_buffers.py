@@ -1,7 +1,5 @@
 """Large buffers: their earlier contents never reach a frame."""
 
-from __future__ import annotations
-
 import os
 import sys
 from unittest.mock import Mock

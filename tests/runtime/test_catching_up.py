@@ -1,7 +1,5 @@
 """Catch-up on three real nodes: a node that lost its disk installs a peer's snapshot, then backfills the values."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

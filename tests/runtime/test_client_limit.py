@@ -1,7 +1,5 @@
 """The client limit: file descriptors stay reserved for the log and peers, and rejected clients get a clear error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

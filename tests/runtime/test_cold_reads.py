@@ -3,8 +3,6 @@
 The tests mock the page cache, so they do not depend on this machine's file system.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

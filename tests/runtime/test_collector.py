@@ -1,7 +1,5 @@
 """The node's garbage collection policy, and its premise that closed connections leave no reference cycles."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """The log on real files: no record is released before it is durable, even when the disk fails."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

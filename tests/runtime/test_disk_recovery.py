@@ -1,7 +1,5 @@
 """Log recovery on real files: damage is reported, a torn tail is truncated, and unsynced data is not trusted."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Directory syncs: entries that must survive a power loss are synced, even those that a killed process left."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Data that a node writes as a follower leaves the page cache, and remains readable."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The data folder: created explicitly, locked by one process, and never mistaken for that of another node."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

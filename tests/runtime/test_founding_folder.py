@@ -1,7 +1,5 @@
 """The data folder of a node that waits to found a cluster, starts over, or is fenced."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

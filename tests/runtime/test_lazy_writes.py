@@ -1,7 +1,5 @@
 """Lazy records on real files: reported when written, synced shortly after, and not treated as durable until then."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

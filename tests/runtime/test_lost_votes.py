@@ -1,7 +1,5 @@
 """A single-node cluster whose log has lost records: the node stays in doubt until the operator accepts the loss."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

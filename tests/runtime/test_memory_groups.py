@@ -1,7 +1,5 @@
 """Topics with ``durability="memory"`` on real files: recovery after a kill, and after a power loss."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

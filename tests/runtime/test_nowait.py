@@ -1,7 +1,5 @@
 """Reads from the page cache on every build of Python, also one that lacks ``os.RWF_NOWAIT``."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

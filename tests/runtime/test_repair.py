@@ -3,8 +3,6 @@
 No client reads during a repair, which shows that the nodes start it themselves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The spool's files on a real disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Ticks on real connections of both protocols. The interval is an hour, so only the other rules start a publish."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

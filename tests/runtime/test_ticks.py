@@ -1,7 +1,5 @@
 """When the publishes of several producers start, in virtual time."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass

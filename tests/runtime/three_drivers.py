@@ -1,7 +1,5 @@
 """Three node drivers with real disks and sockets in one process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Every valid Avro schema is usable, and every valid value is shown without loss."""
 
-from __future__ import annotations
-
 import json
 from math import inf, nan
 

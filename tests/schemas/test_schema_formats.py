@@ -1,7 +1,5 @@
 """Avro, Protobuf and JSON Schema messages as JSON, and the reasons for those that cannot be decoded."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Lookups in a schema registry, and the limits of the process that decodes."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Short uses of each feature on topics with two partitions, for tests of clusters that have grown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A local cluster whose nodes run the fixed command line of the shipped unit, chart and Compose file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

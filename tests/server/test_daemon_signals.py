@@ -1,7 +1,5 @@
 """The node and the gateway as daemons: their answer to each usual signal, also as process 1 of a PID namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

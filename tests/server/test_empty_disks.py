@@ -1,7 +1,5 @@
 """Node processes that start with --bootstrap-if-empty after disks were lost, and `corgi cluster recover`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The consumer group metrics that a node exports to Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -3,8 +3,6 @@
 This is a single test, because setting up the cluster takes most of the time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

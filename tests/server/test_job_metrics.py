@@ -1,7 +1,5 @@
 """The job metrics, which must agree with ``mq.queues.stats``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A new node joins a running cluster and replaces a node that leaves, without data loss."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How a pod derives its node, when it joins, and what an upgrade's hooks do, against a cluster in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """However a node was created, its error on an empty disk names the remedy of the recovery guide."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real nodes that get more Paxos groups: clients of earlier releases, backups, recovery, and growth under load."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

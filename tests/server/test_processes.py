@@ -1,7 +1,5 @@
 """`corgi server --processes`, and operator commands on the resulting cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster of processes grows and shrinks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

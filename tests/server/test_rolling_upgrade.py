@@ -1,7 +1,5 @@
 """Clusters of earlier releases are upgraded: node by node under load from 0.11.0 on, and in two other ways before."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

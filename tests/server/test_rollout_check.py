@@ -1,7 +1,5 @@
 """When the first hook lets Kubernetes restart the pods in turn."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """``corgi node safe-to-delete`` fails until the cluster no longer needs a data folder."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Handles that a client keeps while the topic behind them is replaced, and their offsets are used again (ADR 32)."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Real node processes that no peer dials: a copy of a node, and new nodes that an existing node does not know."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Users and access rules in the configuration: accepted values, error messages, and the parsed result."""
 
-from __future__ import annotations
-
 import io
 import json
 import tomllib

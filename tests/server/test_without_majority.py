@@ -1,7 +1,5 @@
 """A topic with availability=available keeps accepting messages when a cluster of real processes loses its majority."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

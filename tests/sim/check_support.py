@@ -1,7 +1,5 @@
 """Findings for testing one check of the simulator without a cluster."""
 
-from __future__ import annotations
-
 from corgi.lab.sim.checks.findings import Findings
 from corgi.lab.sim.checks.true_time import Error, Span
 from corgi.lab.sim.world import World

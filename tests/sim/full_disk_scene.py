@@ -1,7 +1,5 @@
 """A simulated cluster whose disks fill up."""
 
-from __future__ import annotations
-
 from storage_scene import BUSY, TOPIC, WALL_MS, Scene
 
 from corgi.base import errors

@@ -1,7 +1,5 @@
 """A simulated cluster whose Paxos groups move as a test directs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from full_disk_scene import FullScene

@@ -1,7 +1,5 @@
 """A simulated cluster with small segments, for scripted storage scenarios."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import CommandKind, encode_data

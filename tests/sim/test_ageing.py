@@ -3,8 +3,6 @@
 Each day has a burst of work. The nodes are suspended in between, because a month of heartbeats would take hours.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from array import array

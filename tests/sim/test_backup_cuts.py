@@ -1,7 +1,5 @@
 """Backup cuts in the simulator, with all faults enabled."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.lab.sim.run import Options, run_seed

@@ -1,7 +1,5 @@
 """Every check that the simulator can report is in its catalog or in a focus, and in the manual."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The check that elapsed time never gains on true time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

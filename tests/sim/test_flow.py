@@ -4,8 +4,6 @@ Sizes and speeds are scaled to one hundredth, so timings match disks with 500 MB
 75 kB represents a message of 7.5 MB.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Sequence

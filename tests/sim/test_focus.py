@@ -1,7 +1,5 @@
 """Focused runs, and the failure of runs whose workload crashes or does nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

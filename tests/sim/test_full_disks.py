@@ -1,7 +1,5 @@
 """Full disks on simulated nodes: messages are refused early, and operations that free space still succeed."""
 
-from __future__ import annotations
-
 import pytest
 from full_disk_scene import SEGMENTS, FullScene
 

@@ -1,7 +1,5 @@
 """The load figures of Paxos groups in a simulated cluster: their values, their way to all nodes, and their cost."""
 
-from __future__ import annotations
-
 import pytest
 from move_scene import Moves
 from storage_scene import BUSY, KIB, WALL_MS

@@ -1,7 +1,5 @@
 """The log start check: a start must be justified by a request or by retention, and be equal on all replicas."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest.mock import Mock
 

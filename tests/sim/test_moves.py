@@ -1,7 +1,5 @@
 """Moves of Paxos groups between simulated nodes: what a node keeps, what it drops, and when it may vote afterwards."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from unittest.mock import Mock

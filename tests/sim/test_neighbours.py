@@ -1,7 +1,5 @@
 """Failure detection in a spread cluster: heartbeats between neighbours, and gossip between all other nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Publishes move to the new leader when the old one is paused, even if earlier answers were slow."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """The check ``no-progress`` counts only the commands that waited."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.command import CommandKind

@@ -1,7 +1,5 @@
 """A learner keeps its copy while the leader may still add it to the replica set."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

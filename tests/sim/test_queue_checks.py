@@ -1,7 +1,5 @@
 """Queue history checks: each rejects a bad history with a named violation, and accepts a good one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The simulator's checks of attempts and backoffs reject bad retry tables by name."""
 
-from __future__ import annotations
-
 import pytest
 from check_support import Scene
 

@@ -1,7 +1,5 @@
 """Round trips between distant nodes per user operation. They are counted in virtual time, so the counts are exact."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

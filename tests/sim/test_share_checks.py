@@ -1,7 +1,5 @@
 """The simulator's check that a share group never leases a queue to two members at once."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers that hold nothing are almost silent, yet get their jobs promptly and never start one without a lease."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Slow links and disks: leadership stays stable, and a dead leader is replaced without prolonged duelling."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Spool scenarios, driven through the SDK in a simulated cluster of three nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Log storage on simulated nodes: retention, freeing of segments, and catch-up of lagging nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

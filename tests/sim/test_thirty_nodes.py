@@ -1,7 +1,5 @@
 """A simulated cluster that grows from 3 to 30 nodes under a skewed load. ``test_focus`` runs the same with six."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Judging by true time: which clocks count, how long an exemption lasts, and what the observer records."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

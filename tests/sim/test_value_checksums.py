@@ -1,7 +1,5 @@
 """Checksums of values across snapshot installation and restarts, in simulated clusters."""
 
-from __future__ import annotations
-
 import pytest
 from storage_scene import BUSY, TOPIC, WALL_MS, Scene
 

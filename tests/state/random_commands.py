@@ -1,7 +1,5 @@
 """Random Paxos values for tests of the state machine."""
 
-from __future__ import annotations
-
 from random import Random
 
 from state_values import GROUPS, TOPIC, batch, data, encode_log_time

@@ -1,7 +1,5 @@
 """A state machine with a clock, which can read its stored batches and restart from a snapshot."""
 
-from __future__ import annotations
-
 from snapshot_support import joined, restore
 from state_values import TOPIC, Driver
 from transaction_commands import code

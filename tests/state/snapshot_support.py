@@ -1,7 +1,5 @@
 """Writing a state machine to a snapshot and restoring it."""
 
-from __future__ import annotations
-
 from state_values import GROUPS
 
 from corgi.base.ids import GroupId

@@ -1,7 +1,5 @@
 """Batches, commands and values for the tests of the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The effect of each kind of command, the reasons for refusal, and the absence of side effects after a refusal."""
 
-from __future__ import annotations
-
 import pytest
 from state_values import GROUPS, TOPIC, Driver, batch, data, guard_leader_at
 

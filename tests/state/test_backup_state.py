@@ -1,7 +1,5 @@
 """Backup state: the barriers of a cut, and overlapping captures."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

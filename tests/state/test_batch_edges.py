@@ -1,7 +1,5 @@
 """Batches off the fast path: placeholders, spooled batches, and data records with their schedules."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Cursors, consumer group records and settled sets at their limits, and with malformed records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Cluster settings: their validation, the topics that get the defaults, and their stored form."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Exact deduplication by command ID, with memory bounded by the number of commands in flight."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from state_values import Driver, batch, data

@@ -1,7 +1,5 @@
 """Compaction by key: the rewriting of batches, the compaction command, and a model of what readers see."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """Compaction with tombstones and transactions, compared with a model that is a list of records."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

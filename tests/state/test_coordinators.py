@@ -1,7 +1,5 @@
 """The recorded terms of coordinators, which fence the transfers of earlier ones."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from snapshot_support import joined, restore

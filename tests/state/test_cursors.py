@@ -1,7 +1,5 @@
 """Consumer group cursors: ownership, checkpoint validation, and the atomic commit of results with a checkpoint."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Deduplication IDs, compared with a model that keeps every publish in a dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import NamedTuple

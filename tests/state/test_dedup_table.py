@@ -1,7 +1,5 @@
 """The table of deduplication IDs frees expired entries, and a restored copy keeps the same layout."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

@@ -1,7 +1,5 @@
 """The USERS command, and the edits of the user directory."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 import msgspec

@@ -1,7 +1,5 @@
 """Leases on runs of offsets, compared with a model that applies a settlement message by message."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

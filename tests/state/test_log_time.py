@@ -1,7 +1,5 @@
 """Log time: the timeline of when slots were decided, and the command that sets the time back."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from state_values import TOPIC, Driver, batch, data, encode_log_time

@@ -1,7 +1,5 @@
 """A mirrored partition, compared with a model of lists and sets."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

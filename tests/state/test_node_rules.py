@@ -1,7 +1,5 @@
 """The records of nodes, join tokens and placements in `__meta`."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import CorgiError

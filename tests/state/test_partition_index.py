@@ -1,7 +1,5 @@
 """The compact partition index, compared with a list, across block boundaries and with extreme values."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Negative and pending offsets of Kafka clients, beside the locks of native ones (ADR 85)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

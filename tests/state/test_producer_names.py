@@ -1,7 +1,5 @@
 """Replicated producer names: bounded in number, never part of a transaction, and preserved by snapshots."""
 
-from __future__ import annotations
-
 import pytest
 from state_values import GROUPS, Driver
 

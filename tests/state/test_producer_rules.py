@@ -1,7 +1,5 @@
 """Idempotent producers: each rule (KIP-98 and the documented differences), and a comparison with a naive model."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import pytest

@@ -1,7 +1,5 @@
 """TRIM_SETTLED and RECLAIM delete only what every declared consumer group has settled."""
 
-from __future__ import annotations
-
 import pytest
 from restarting_driver import RestartingDriver
 from state_values import TOPIC, batch

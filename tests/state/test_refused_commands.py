@@ -1,7 +1,5 @@
 """Commands and snapshots that the state machine refuses. A refused command leaves the whole state unchanged."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Determinism: equal values give equal state and digests across replicas and processes, even if they are corrupt."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Snapshots of consumer groups, transactions and deletions: a restored replica behaves like the others."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

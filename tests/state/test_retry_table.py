@@ -1,7 +1,5 @@
 """The retry table, compared with a plain dictionary."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A session table behaves like a dictionary that is copied for each change."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

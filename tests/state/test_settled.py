@@ -1,7 +1,5 @@
 """Settled sets, compared with a plain set of offsets, and their snapshots."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

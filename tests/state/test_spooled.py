@@ -1,7 +1,5 @@
 """Spooled batches: each is stored exactly once, however its copies are reordered or repeated."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from state_values import TOPIC, Driver, data

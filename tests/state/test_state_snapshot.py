@@ -1,7 +1,5 @@
 """Incremental snapshots: a snapshot holds the state at its slot, even if later values are applied during capture."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

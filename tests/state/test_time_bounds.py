@@ -1,7 +1,5 @@
 """Bounds on the timestamps in prefixes of a partition, compared with a list of all bounds."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The timeline, the retry table and corrections of log time, at the exact bounds of their times."""
 
-from __future__ import annotations
-
 import pytest
 from restarting_driver import RestartingDriver
 from state_values import TOPIC, batch, encode_log_time

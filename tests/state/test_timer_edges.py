@@ -1,7 +1,5 @@
 """The rules of timers with malformed records, rollbacks, and a release service that falls behind."""
 
-from __future__ import annotations
-
 import pytest
 from state_values import TOPIC
 

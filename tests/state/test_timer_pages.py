@@ -1,7 +1,5 @@
 """Pages of one topic's timers match a sorted list, and cost the same however many timers there are."""
 
-from __future__ import annotations
-
 import random
 import sys
 import tracemalloc

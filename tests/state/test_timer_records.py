@@ -1,7 +1,5 @@
 """Replicated timers: each is set once and ends once, is rolled back completely, and is preserved by snapshots."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

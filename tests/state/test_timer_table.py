@@ -1,7 +1,5 @@
 """The packed timer structures behave like a dict and a sorted list, and frozen copies do not change."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The view of `__meta/0`: valid changes, rejected changes, and rebuilding it from the stored records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

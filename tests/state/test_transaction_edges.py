@@ -1,7 +1,5 @@
 """Transactions at their limits, with late or malformed commands, and while partitions close."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from restarting_driver import RestartingDriver

@@ -1,7 +1,5 @@
 """Transactions within one Paxos group: openings, transactional appends, markers, and read-committed visibility."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

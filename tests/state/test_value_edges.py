@@ -1,7 +1,5 @@
 """Values and commands at the bounds of their formats: fences, flags, and the work that they count."""
 
-from __future__ import annotations
-
 import pytest
 from restarting_driver import RestartingDriver
 from state_values import TOPIC, batch, data

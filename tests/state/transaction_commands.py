@@ -1,7 +1,5 @@
 """Builders of transaction commands for tests of the state machine."""
 
-from __future__ import annotations
-
 from state_values import TOPIC, Driver, batch
 
 from corgi.base.cluster.command import CommandKind

@@ -1,7 +1,5 @@
 """The embedded broker and the pytest plugin."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Certificates as an external CA issues them, and files as Kubernetes mounts them."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence

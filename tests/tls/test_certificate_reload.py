@@ -1,7 +1,5 @@
 """Which certificate files a node, a client, a gateway and ``--check-config`` accept."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

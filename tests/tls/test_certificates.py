@@ -1,7 +1,5 @@
 """Generated certificates and machine folders, the TLS settings of a node, and the handshake budget."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

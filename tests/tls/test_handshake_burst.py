@@ -1,7 +1,5 @@
 """A burst of TLS handshakes at real node processes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

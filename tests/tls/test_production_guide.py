@@ -4,8 +4,6 @@ Host names become addresses. ``ssh``, ``systemctl`` and ``chown`` are scripts th
 systemd itself is not tested here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Celery's broker and result backend over TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

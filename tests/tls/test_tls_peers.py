@@ -1,7 +1,5 @@
 """TLS between nodes: which certificates make a peer, joins, certificate rotation and migration."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """TLS on a node's ports: who can connect, what the others are told, and what they can cost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """TLS and required authentication together, through the Kafka port and the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import shutil

@@ -1,7 +1,5 @@
 """What ``corgi cluster tls`` and the safe-to-stop check conclude from the nodes' CAs."""
 
-from __future__ import annotations
-
 import itertools
 import ssl
 import time

@@ -1,7 +1,5 @@
 """A cluster with certificates whose nodes run in the test's event loop, and raw connections to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

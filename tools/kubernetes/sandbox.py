@@ -5,8 +5,6 @@ has no route out. Process 1 waits for the end of a pipe from the process that cr
 however it does, the kernel therefore ends every process in the sandbox.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The HTTP reference, as Markdown, from the gateway's OpenAPI document."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import pkgutil

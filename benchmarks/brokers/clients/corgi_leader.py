@@ -1,7 +1,5 @@
 """Corgi client that is acknowledged by the leader's disk alone, to show the price of consensus."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

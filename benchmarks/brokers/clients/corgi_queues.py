@@ -1,7 +1,5 @@
 """Corgi client for a topic with queues, whose messages are handled and acknowledged one by one."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncGenerator, Sequence

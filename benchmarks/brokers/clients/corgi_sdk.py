@@ -1,7 +1,5 @@
 """Corgi client, using the Corgi SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ Bulk publishing uses core NATS with an inbox for the acknowledgements, which is 
 ``publish_async`` does the same with one future per message, and reaches about half the throughput.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence

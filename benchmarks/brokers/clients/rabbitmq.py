@@ -1,7 +1,5 @@
 """RabbitMQ quorum queue client, using pika's callback API, the fastest of the Python AMQP clients."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Client for Kafka and Kafka-compatible brokers, using librdkafka (confluent-kafka)."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Redis Streams client, using redis-py with hiredis. The addresses are those of the sentinels."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence

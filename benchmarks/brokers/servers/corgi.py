@@ -1,7 +1,5 @@
 """Corgi, as `corgi dev` starts it, and a second cluster with TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import ClassVar

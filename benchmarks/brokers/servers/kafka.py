@@ -1,7 +1,5 @@
 """Apache Kafka in KRaft mode. Each node is both a broker and a controller."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import subprocess

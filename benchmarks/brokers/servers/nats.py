@@ -1,7 +1,5 @@
 """NATS with JetStream, streams on files with three replicas."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """RabbitMQ with quorum queues. The nodes discover each other through a private epmd (Erlang port mapper)."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Redis: a master and two replicas, watched by three sentinels, which clients ask for the master."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ Each error has a stable text ``code`` for users and programs, a ``number`` for t
 retry can succeed, and a hint. Users never see the numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, override
 

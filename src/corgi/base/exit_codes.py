@@ -1,7 +1,5 @@
 """Exit codes of the commands, and the mapping from error codes to exit codes."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from corgi.base.errors import CorgiError

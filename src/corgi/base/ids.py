@@ -3,8 +3,6 @@
 All are plain ``int`` at run time.
 """
 
-from __future__ import annotations
-
 from typing import NewType, Protocol
 
 BOOT_LEAP_BITS = 20  # the boot counter is in ms, so a random leap is up to about a quarter of an hour

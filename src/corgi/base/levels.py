@@ -7,8 +7,6 @@ is written, sent or applied until the cluster has been raised to it. Each Paxos 
 Invariant: a node never applies a record of a level that it does not know.
 """
 
-from __future__ import annotations
-
 from typing import NewType
 
 from corgi.base.errors import CorgiError

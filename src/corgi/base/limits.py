@@ -1,7 +1,5 @@
 """System-wide limits and timeouts. Sizes are in bytes and times in seconds, unless the name has another unit."""
 
-from __future__ import annotations
-
 KIB = 1024
 MIB = 1024 * KIB
 

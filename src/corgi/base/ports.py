@@ -4,8 +4,6 @@ Events reach the node as method calls, and effects leave through these ports. A 
 back into the node before it returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import ClassVar, NamedTuple, Protocol, override

@@ -5,8 +5,6 @@ decoded only after its checksum, counts and decompressed size are verified, so h
 caller allows. Offsets in an encoded batch start at 0 and are patched on read (``base/batches/batch.py``).
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Container, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The callback with which a part of a node reports that it has work, or an earlier deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 type Wake = Callable[[], object]

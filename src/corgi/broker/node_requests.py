@@ -1,7 +1,5 @@
 """Requests about the node itself: status, TLS state, ping and raising the feature level."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.auth.access import Operation

@@ -1,7 +1,5 @@
 """Cluster selection and connection handling, shared by the client commands."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import re

@@ -4,8 +4,6 @@ They are removed from the command line before a command parses it, so each comma
 This module is imported by ``corgi --help``, and must stay cheap to import.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar

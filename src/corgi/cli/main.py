@@ -3,8 +3,6 @@
 Tracebacks are shown only if CORGI_TRACEBACK is set.
 """
 
-from __future__ import annotations
-
 import atexit
 import errno
 import gc

@@ -3,8 +3,6 @@
 Colour is disabled when stdout is not a terminal. rich is imported only for a table that must be wrapped.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

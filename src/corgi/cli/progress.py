@@ -1,7 +1,5 @@
 """The progress bar of commands that move or check much data."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

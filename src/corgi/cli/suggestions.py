@@ -1,7 +1,5 @@
 """Suggestions for commands and options that users know from other brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 COMMANDS = {

@@ -1,7 +1,5 @@
 """Messages to the user on stderr, and text formatting. Imports little, so that any command can use it cheaply."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import TextIO

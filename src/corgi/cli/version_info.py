@@ -1,7 +1,5 @@
 """Version strings, available without loading the command machinery."""
 
-from __future__ import annotations
-
 import sys
 
 import corgi

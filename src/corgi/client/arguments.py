@@ -4,8 +4,6 @@ A duration is a ``timedelta``, a number of seconds, or text such as "30s", "250m
 datetime or milliseconds since the Unix epoch. Invalid arguments raise CorgiError "invalid-argument".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta

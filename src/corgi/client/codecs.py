@@ -1,7 +1,5 @@
 """Serialisation of typed message values. Pickle is not offered, because data from a broker is untrusted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial

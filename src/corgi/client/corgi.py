@@ -1,7 +1,5 @@
 """``corgi.connect()`` and the client that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Generator, Sequence
 from dataclasses import replace
 from datetime import datetime

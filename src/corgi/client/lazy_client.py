@@ -4,8 +4,6 @@ The SDK reconnects to its own cluster, also to a new incarnation of it. It never
 worker must, as a restarted process would, so `LazyClient` then replaces the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -3,8 +3,6 @@
 User-supplied text is always escaped: a value with any special character is written as a JSON string.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """The SDK's public value types: messages, receipts, and descriptions of topics and nodes. All are msgspec structs."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import msgspec

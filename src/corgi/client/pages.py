@@ -1,7 +1,5 @@
 """Results that are returned in pages, and the cursors that continue them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 

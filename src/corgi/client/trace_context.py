@@ -4,8 +4,6 @@ A message that a handler publishes or returns inherits the `traceparent`, `trace
 message being handled. A `tracestate` never travels without its `traceparent`, whose trace it describes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import Any

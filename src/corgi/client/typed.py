@@ -1,7 +1,5 @@
 """Typed topics (``mq.topic(name, type)``), which encode published values and validate those that are read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from typing import Any, Unpack, cast, overload

@@ -1,7 +1,5 @@
 """Typed topics whose jobs have typed results: ``mq.topic(name, type).returning(type)``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, Unpack

@@ -1,7 +1,5 @@
 """The declared type of an argument, a result or a step's value."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from numbers import Integral, Real
 from types import UnionType

@@ -1,7 +1,5 @@
 """A Dramatiq broker and result backend: ``dramatiq.set_broker(CorgiBroker("corgi://host:7450"))``."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

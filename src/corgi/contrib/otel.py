@@ -8,8 +8,6 @@ Whatever a handler publishes or returns continues the trace. The program configu
 OpenTelemetry SDK. Without one, no spans are recorded and the trace context is still passed on.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A Taskiq broker, result backend and schedule source: ``broker = CorgiBroker("corgi://host:7450")``."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

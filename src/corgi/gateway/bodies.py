@@ -1,7 +1,5 @@
 """Reading requests: compressed and JSON bodies within the limits, and path parameters that contain slashes."""
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from array import array

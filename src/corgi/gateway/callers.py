@@ -1,7 +1,5 @@
 """The credentials of an HTTP caller."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import secrets

@@ -1,7 +1,5 @@
 """The state that the handlers of one gateway share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """The cookies of a request, and the changes to them. A long value is stored in pieces: NAME, NAME_1, NAME_2."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

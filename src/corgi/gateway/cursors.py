@@ -4,8 +4,6 @@ The form is ``TOPIC_ID-OFFSET.OFFSET...-HISTORY``. The topic's id tells a topic 
 The history tells the cluster from others that use the same ids and offsets. Cursors of release 0.4.0 lack it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

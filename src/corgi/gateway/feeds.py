@@ -4,8 +4,6 @@ However many streams follow a topic, the nodes serve one subscription, and each 
 waits for a reader: one that falls behind fetches what it missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import deque

@@ -10,8 +10,6 @@ therefore keep other sites out:
 Requests of the SQS API pass the same checks, and are then served without the framework.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from functools import lru_cache
 from typing import Any

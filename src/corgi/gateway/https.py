@@ -1,7 +1,5 @@
 """The gateway's HTTPS certificate, which is reloaded when its files change."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The gateway's fixed limits. The HTTP guide lists them."""
 
-from __future__ import annotations
-
 from corgi.base.limits import KIB, MIB
 
 HEAD_BYTES_MAX = 64 * KIB  # of a request line and its headers

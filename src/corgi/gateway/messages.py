@@ -1,7 +1,5 @@
 """The JSON form of messages. Bytes appear as text if they are UTF-8, and otherwise in a ``_base64`` field."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

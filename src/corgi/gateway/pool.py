@@ -4,8 +4,6 @@ Invariant: a client is only ever used for requests that presented exactly the cr
 The client of a renewable stream is not shared at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Errors as ``application/problem+json`` (RFC 9457), with Corgi's stable codes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any

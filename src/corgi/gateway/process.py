@@ -1,7 +1,5 @@
 """The main routine of a gateway process: signals, and notifications to systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Limits on HTTP connections that uvicorn does not have: on the size of a request's head, and on slow senders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import override

@@ -3,8 +3,6 @@
 Invariant: a reader's position passes a message only when it returns that message, or its key filter rejects it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from datetime import datetime

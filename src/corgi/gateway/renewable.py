@@ -4,8 +4,6 @@ Invariant: such a stream has a client of its own. Renewing a shared one would al
 have presented only the old token.
 """
 
-from __future__ import annotations
-
 import secrets
 from functools import partial
 from typing import NamedTuple

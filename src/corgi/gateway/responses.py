@@ -1,7 +1,5 @@
 """Responses that bypass the framework's encoding: pre-encoded JSON, and server-sent events."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, override
 

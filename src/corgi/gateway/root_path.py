@@ -4,8 +4,6 @@ Routes, pages and templates use addresses without the prefix. It is removed from
 A request without the prefix is served too, because some proxies remove it, and probes do not use the proxy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

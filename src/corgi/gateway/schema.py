@@ -10,8 +10,6 @@ A handler's ``opt`` can add properties that its signature does not show:
 - ``partial``: it can answer 207.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Running a gateway in an existing event loop, in any thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

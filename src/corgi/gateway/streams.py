@@ -3,8 +3,6 @@
 A stream ends when its client disconnects, when the client accepts no data for too long, or when the gateway stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -5,8 +5,6 @@ producer, because its ID means nothing in another cluster. If the last offsets h
 takes the last one, so that consumers reach the same end offset as in the source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

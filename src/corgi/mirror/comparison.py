@@ -1,7 +1,5 @@
 """What a former source has that its promoted copies lack, for ``corgi mirror compare``. It changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 

@@ -7,8 +7,6 @@ A source fills a fetch in the order of the request. The partitions that it has s
 it has passed over keep their place, so each partition is first within a bounded number of fetches.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A partition loses acknowledged messages in only two ways. A restore or recovery 
 of each topic's ID here. And a topic with durability=memory can lose its end, which shows in the leader epochs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -6,8 +6,6 @@ the first copy that the mirror may write.
 A mirror without any copy lists its topics in the labels of an empty topic, the placeholder, until it has one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence

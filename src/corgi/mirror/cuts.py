@@ -17,8 +17,6 @@ The primary avoids that by keeping the jobs that a mirror still needs (``broker.
 one nevertheless, the cut is incomplete. The next one includes C.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

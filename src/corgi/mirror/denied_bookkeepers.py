@@ -4,8 +4,6 @@
 a bookkeeper by name, so its denial is a note, and does not hold back the other offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ on the named topic, which the mirror may not have selected. No request tests a p
 repeated without these settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import combinations
 

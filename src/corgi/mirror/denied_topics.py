@@ -4,8 +4,6 @@ A Corgi cluster denies a request as a whole, and stores nothing of it. Such a re
 denied topics are alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """What a promotion does with progress that its copies received before the results (ADR 61)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from corgi.base.support.formatting import format_duration

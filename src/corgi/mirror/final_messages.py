@@ -1,7 +1,5 @@
 """Messages in a promotion: copying the last ones, and checking that each copy has exactly those of its source."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Committed offsets in a promotion: copying them a last time, and reporting those that cannot be copied."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.mirroring.mirrors import Results

@@ -4,8 +4,6 @@
 in a label of each copy. Without that label, a difference may be an override or a late change, and is only reported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

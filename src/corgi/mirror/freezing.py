@@ -7,8 +7,6 @@ to it, and open resets can move its offsets. All of them are waited for.
 Invariant: a freeze is undone only after the target has shown that the topic's copy still follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The labels that tell a standby's nodes whose each consumer group is (``broker.service.standby``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from corgi.base.errors import CorgiError

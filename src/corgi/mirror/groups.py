@@ -8,8 +8,6 @@ offset could replace a newer one:
 3. The mirror writes 10 just before the promotion, and the consumers repeat ten messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

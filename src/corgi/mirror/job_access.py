@@ -4,8 +4,6 @@ A topic that denies it may have follow-ups among its timers, so every cut is inc
 that has never had job state gets none for any topic, because a promotion would then insist on verifying it (ADR 45).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Reading and writing the job state of a Corgi cluster (ADR 45). The source and the target are read alike."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 

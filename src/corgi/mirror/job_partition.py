@@ -11,8 +11,6 @@ because the messages of later items are beyond the gap. Those with a name are wr
 (``mirror.stand_ins``). The ends of unnamed timers and the IDs are dropped if they cannot wait for a complete cut.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item

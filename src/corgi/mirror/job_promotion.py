@@ -1,7 +1,5 @@
 """The job state in a promotion: checking that it no longer changes in the source, and copying it a last time."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """The division of job state into requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.base.limits import MIB

@@ -1,7 +1,5 @@
 """Writing job state to a standby, in rounds that fence any other writer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from operator import attrgetter

@@ -15,8 +15,6 @@ both clusters. The fenced mirror takes it back only if the job state stops being
 back at once. The target ignores the items of consumer groups that have progress of their own there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from hashlib import blake2b

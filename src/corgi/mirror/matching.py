@@ -1,7 +1,5 @@
 """Matching the copies that are to be promoted with the topics of their source."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The Prometheus metrics of a running mirror."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import override

@@ -3,8 +3,6 @@
 A status only notes them, because the operator may have meant that selection. A planned promotion refuses.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Opening the source that ``--from`` names."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 

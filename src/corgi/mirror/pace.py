@@ -1,7 +1,5 @@
 """The clock and the intervals of a mirror."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

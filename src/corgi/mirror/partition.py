@@ -4,8 +4,6 @@ The position here is only a guess that saves round trips. Every write names it, 
 wrong one. After any failed write, the position is read from the target again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The comparison of the source's topics with the target's, which gives an action for each. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

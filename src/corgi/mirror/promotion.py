@@ -17,8 +17,6 @@ remaining messages itself, if it can reach the source. Such a source may be mean
 it is frozen only on request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, field

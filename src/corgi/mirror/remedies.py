@@ -1,7 +1,5 @@
 """The hints of a refused promotion. They mention ``--force`` only if the source may really be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from corgi.base.errors import CorgiError

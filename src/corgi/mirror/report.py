@@ -1,7 +1,5 @@
 """What a mirror would copy and what it would leave behind, for ``--dry-run``."""
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.base.errors import CorgiError

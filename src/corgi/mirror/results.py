@@ -12,8 +12,6 @@ because the markers of a transaction reach its partitions one by one.
 A result can also be a timer or a schedule, so a mirror that copies job state waits for a cut instead (``mirror.cuts``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
 from math import inf

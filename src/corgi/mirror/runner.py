@@ -3,8 +3,6 @@
 It stores nothing locally, so it can be killed at any time, and several can run at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """What a mirror needs from the cluster that it copies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 

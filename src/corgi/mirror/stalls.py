@@ -1,7 +1,5 @@
 """Detection of partitions whose copies lag and no longer grow."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.mirror.pace import monotonic

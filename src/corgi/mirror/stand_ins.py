@@ -5,8 +5,6 @@ both: the old one to repeat that message, and the new one because it may be anot
 becomes an unnamed timer. The source lacks that timer, so it is removed when the whole job state is next compared.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import blake2b
 

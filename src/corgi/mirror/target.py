@@ -1,7 +1,5 @@
 """The cluster that a mirror writes to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial

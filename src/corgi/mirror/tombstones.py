@@ -5,8 +5,6 @@ then keep a deleted key forever. It has missed one exactly if it has a value for
 record nor a later one of the key. So both partitions are read once more before the copy becomes complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing

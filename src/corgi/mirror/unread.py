@@ -5,8 +5,6 @@ A Corgi source has the same rules. It holds an old message only after a newer on
 aborted one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reading and writing the user directory of a Corgi cluster (ADR 46). The source and the target are read alike."""
 
-from __future__ import annotations
-
 from corgi.base.auth.directory import UserCopy
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

@@ -5,8 +5,6 @@ Each round compares the two directories, so nothing is stored locally. Tokens ar
 Invariant: no warning or error contains a credential.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial

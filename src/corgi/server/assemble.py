@@ -3,8 +3,6 @@
 The simulator builds ``broker.node.node.Node`` from the same options, with its own implementations of the ports.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from pathlib import Path
 from typing import Literal

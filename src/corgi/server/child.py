@@ -4,8 +4,6 @@ It reads a ``ChildSpec`` from stdin and writes ``Report`` lines to stdout. It st
 that its parent has exited.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

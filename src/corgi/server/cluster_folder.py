@@ -13,8 +13,6 @@ Renewal needs only ``ca/``, so it works while the cluster is down. It never sign
 stolen: a certificate is public, so the thief could use the renewed one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

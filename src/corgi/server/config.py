@@ -4,8 +4,6 @@ Validation is strict: unknown keys are refused with a suggestion, every value ha
 listener on a reachable address must be allowed explicitly.
 """
 
-from __future__ import annotations
-
 import difflib
 import tomllib
 from collections.abc import Mapping

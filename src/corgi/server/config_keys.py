@@ -1,7 +1,5 @@
 """Descriptions of configuration keys, for error messages, the example file and the manual."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import NamedTuple

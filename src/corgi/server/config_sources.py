@@ -4,8 +4,6 @@ Both are derived from the fields of the configuration struct, so a new key needs
 error, and so is a variable that resembles a key. Others only cause a warning, because platforms set some.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The example configuration file: every key with its description and default, and a new cluster id."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import textwrap

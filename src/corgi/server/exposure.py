@@ -4,8 +4,6 @@ A Kafka client uses only the addresses that its listener advertises. A container
 different ones, so the host gets a listener of its own. The SDK needs none: it keeps the connection to a seed address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The metrics of jobs and of topics' limits. Their number grows with the topics, so they are computed in steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.broker.node.node import Node

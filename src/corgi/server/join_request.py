@@ -1,7 +1,5 @@
 """Sends a JoinCluster request. It does not use the SDK, whose metadata requests need a user's permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import ssl

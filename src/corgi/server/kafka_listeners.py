@@ -4,8 +4,6 @@ A listener is `host:port`. Several are written as `name=host:port`, separated by
 the address that each member declares for that listener.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base.cluster.address import Address, is_wildcard, parse_address

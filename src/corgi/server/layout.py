@@ -1,7 +1,5 @@
 """The file names and defaults of a generated machine folder. The command line imports this for its help."""
 
-from __future__ import annotations
-
 CONFIG_FOLDER = "/etc/corgi"
 CONFIG_FILE, UNIT_FILE = "corgi.toml", "corgi.service"
 NODE_CERT, NODE_KEY, CA_FILE = "node.crt", "node.key", "ca.crt"

@@ -5,8 +5,6 @@ however it ends, because their stdin is a pipe from it. Nodes are not restarted 
 manually is stopped with the others in a graceful shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

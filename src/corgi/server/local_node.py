@@ -1,7 +1,5 @@
 """One node of a local cluster: its files and ports, and monitoring of its process."""
 
-from __future__ import annotations
-
 import re
 import selectors
 import subprocess

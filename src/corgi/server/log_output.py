@@ -3,8 +3,6 @@
 A thread writes the lines. If its reader stops, up to WAITING_BYTES_MAX wait, and later lines are dropped and counted.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

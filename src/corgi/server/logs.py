@@ -1,7 +1,5 @@
 """Structured logging to stderr: an event name with fields, as text or as JSON lines."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any, TextIO

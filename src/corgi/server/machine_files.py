@@ -1,7 +1,5 @@
 """The configuration file and systemd unit that are generated for a machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

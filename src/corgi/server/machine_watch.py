@@ -1,7 +1,5 @@
 """The task that keeps a node informed of its CPU time, its file descriptors, its peers' names and its log output."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

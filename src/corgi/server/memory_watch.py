@@ -4,8 +4,6 @@ A reading does not wait for a long estimate. On a busy node with many partitions
 could grow far beyond its limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 Names are those of ``Sample``: without the prefix ``corgi_``, and without the suffix ``_total`` of counters.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

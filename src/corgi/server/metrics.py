@@ -5,8 +5,6 @@ grows with the topics are taken in steps. This module is imported only if ``metr
 serves one request. Slow clients, oversized requests and connections over the limit are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

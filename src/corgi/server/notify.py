@@ -3,8 +3,6 @@
 Without NOTIFY_SOCKET in the environment, they do nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

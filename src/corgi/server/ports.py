@@ -5,8 +5,6 @@ and listen on it. When the node is killed, connections are refused immediately, 
 restart. BSD systems, including macOS, do not allow that, so there the ports are only checked and released again.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from typing import Self

@@ -5,8 +5,6 @@ cluster, the first is the configured node and the others join it. A process that
 running. All of them exit with the parent, however it ends (``child``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The validation of a node's identity providers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.auth.providers import Provider

@@ -1,7 +1,5 @@
 """Generates the files of a new cluster, of a running cluster that moves to TLS, and of an invited node."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -1,7 +1,5 @@
 """Checks against the other members: whether any is reachable, and whether they have removed this node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """`corgi cluster recover`: checks that the cluster is stopped, reports what survived, and rebuilds a data folder."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

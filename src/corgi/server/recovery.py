@@ -1,7 +1,5 @@
 """Recovery tokens: whoever can write a node's data folder may act as an administrator on that node."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The data folder remembers the last ``listen`` and the address given to others. A
 only if those were equal, because otherwise the node is behind a name or port forwarding that may still be right.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ A signal (``signals``) starts a graceful shutdown, in which the node hands over 
 immediately, which is safe because acknowledged data is on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

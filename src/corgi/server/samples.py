@@ -1,7 +1,5 @@
 """The metrics of a running node, as Prometheus samples."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

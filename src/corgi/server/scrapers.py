@@ -1,7 +1,5 @@
 """The login of a client of the metrics listener, which lasts for one request."""
 
-from __future__ import annotations
-
 import asyncio
 
 from corgi.base.auth.certificate_times import CertificateTimes

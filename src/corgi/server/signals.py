@@ -5,8 +5,6 @@ ignored. So is SIGHUP, since certificates and keys are reloaded whenever they ch
 closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

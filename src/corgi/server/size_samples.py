@@ -1,7 +1,5 @@
 """The metrics of topics' stored sizes, which are computed in steps."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A Kafka client stays with a broker for as long as the connection works, and libr
 five minutes. A broken connection makes it ask another broker at once, as after a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.server import logs

@@ -3,8 +3,6 @@
 It exits without any cleanup, which is safe because acknowledged data is on disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import os

@@ -1,7 +1,5 @@
 """The text of the systemd unit for a node. ``deploy/systemd/corgi.service`` is this text with the default paths."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 

@@ -3,8 +3,6 @@
 Error messages name the user and never include a credential.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -8,8 +8,6 @@ The clock jumps only when nothing can run. A flow that stays in its worker may h
 4. A second survey finds that nothing has changed, and the clock jumps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 No request moves it, and no server uses it. Workers' sessions and retention do not count the time that it has skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import override

@@ -3,8 +3,6 @@
 It is meant for tests and small jobs. There is no replication: acknowledged messages are only on this machine's disk.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import shutil

@@ -3,8 +3,6 @@
 It reads the node's memory in one iteration of its event loop, so nothing changes meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """Requests for taking and reading a backup, and their validation. See the protocol reference."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar, override
 

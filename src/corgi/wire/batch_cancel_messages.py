@@ -1,7 +1,5 @@
 """Requests that find the jobs of a batch by its ID, and cancel them."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId

@@ -3,8 +3,6 @@
 Invariant: no two messages have the same type, and every request that is answered has a reply.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Iterable, Iterator

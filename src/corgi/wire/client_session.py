@@ -3,8 +3,6 @@
 The caller tracks pending requests, and matches responses by correlation id.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

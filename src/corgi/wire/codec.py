@@ -1,7 +1,5 @@
 """Decoding of message headers for any message family, with one compiled decoder per frame type."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The request that submits a debounced job."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import TopicId

@@ -1,7 +1,5 @@
 """The request with which a worker declares a function's limits and schedule, before it attaches."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import TopicId

@@ -3,8 +3,6 @@
 Concurrent publishes of these kinds, and concurrent delayed ones, share a request.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

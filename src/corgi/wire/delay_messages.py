@@ -1,7 +1,5 @@
 """Requests and replies for delayed messages. docs/internals/protocol.md describes how they are used."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

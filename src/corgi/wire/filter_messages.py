@@ -1,7 +1,5 @@
 """The request that sets or removes a consumer group's filter. Clients read filters from the topic's settings."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

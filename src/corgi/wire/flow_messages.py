@@ -1,7 +1,5 @@
 """Requests about flows: reading and extending their journals, submitting their children, and sending them values."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

@@ -9,8 +9,6 @@ A message whose type is above 255 travels in a frame of the type ``EXTENDED``, w
 u16. To a release that does not know this form it is one more unknown type, which it refuses without disconnecting.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The limits of consumer group requests."""
 
-from __future__ import annotations
-
 NAME_CHARS_MAX = 249
 # The metadata of a cursor that only follows an offset in a database. Like all notes, another consumer drops it.
 DATABASE_NOTE = "corgi-notes:database"

@@ -3,8 +3,6 @@
 A **unit** is the item of assignment: one slice of a partition. A partition that is not shared by key has only slice 0.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """The requests with which a mirror reads and writes job state (``base.mirroring.job_state``)."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import TopicId

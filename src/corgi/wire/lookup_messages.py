@@ -1,7 +1,5 @@
 """The requests that read the messages of one key, and that store its first one."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 import msgspec

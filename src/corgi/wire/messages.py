@@ -5,8 +5,6 @@ Record batches follow the header as raw payload, in the order in which it lists 
 and need a default. A reader skips fields that it does not know.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 import msgspec

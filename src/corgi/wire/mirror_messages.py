@@ -1,7 +1,5 @@
 """The requests with which a mirror writes to its topics and reads its progress. See the protocol reference."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 import msgspec

@@ -1,7 +1,5 @@
 """Requests that give a submitted job a name, and find it by that name (ADR 99)."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal, override
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Requests for cluster membership and replica placement. See the protocol reference."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, override
 
 import msgspec

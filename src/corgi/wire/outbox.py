@@ -1,7 +1,5 @@
 """The output queue of one connection. Payloads are copied only if they are small."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.cluster.command import Buffer

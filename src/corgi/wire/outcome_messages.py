@@ -1,7 +1,5 @@
 """Requests that wait for the outcomes of submitted jobs, cancel such a job by its token, and deduplicate batches."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId

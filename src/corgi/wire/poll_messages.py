@@ -1,7 +1,5 @@
 """Polls: single requests that wait for messages of a topic with queues, and give them timed leases."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId

@@ -1,7 +1,5 @@
 """The limits of queue requests."""
 
-from __future__ import annotations
-
 SLEEP_SESSIONS = 2  # session timeouts between the heartbeats of a sleeping worker
 SLEEP_SESSIONS_MAX = 3 * SLEEP_SESSIONS  # after which a silent one expires
 ROOM_MAX = 10_000  # in-flight messages per worker

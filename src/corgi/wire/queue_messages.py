@@ -4,8 +4,6 @@ A **worker** receives a partition's messages from the leader of its Paxos group,
 specific queue. The leader leases each message to one worker, and each queue to one worker at a time, in order.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """The checks that requests share. Those of a field raise CorgiError "invalid-argument" with the field's name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.batches.batch import HEADER_BYTES

@@ -10,8 +10,6 @@ Declared lengths are not trusted: the buffer of a large frame grows only with th
 frame of a connection is limited to HELLO_BYTES_MAX. Nothing is received after a malformed frame.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import override

@@ -1,7 +1,5 @@
 """Requests and replies for recurring schedules."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.auth.directory import Owner

@@ -4,8 +4,6 @@ The first frame must be a Hello. An invalid request gets its own error response 
 framing is intact. Otherwise the connection ends with an ErrorReply with correlation 0. A failed session never recovers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The request for the stored sizes of topics."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import GroupId, TopicId

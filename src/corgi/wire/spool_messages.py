@@ -1,7 +1,5 @@
 """Messages for publishing to topics with ``availability=available`` when there is no quorum."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.ids import Offset, TopicId

@@ -1,7 +1,5 @@
 """Requests that list the jobs and workers of a topic with queues, or cancel and expedite single jobs."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Requests about the object store, and their validation. Each goes to the leader of its Paxos group."""
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 from typing import ClassVar, override

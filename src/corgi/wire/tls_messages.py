@@ -1,7 +1,5 @@
 """The request for a node's TLS state. See the protocol reference."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from corgi.base.ids import NodeId

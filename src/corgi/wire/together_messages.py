@@ -1,7 +1,5 @@
 """The request that stores messages and timers in one command, and that can replace named timers."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 import msgspec

@@ -1,7 +1,5 @@
 """The limits of trace requests, and the checks that they share with commits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Requests and replies for message traces."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import ClassVar, override
 

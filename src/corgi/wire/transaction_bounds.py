@@ -1,7 +1,5 @@
 """The limits of transaction requests."""
 
-from __future__ import annotations
-
 PARTITIONS_MAX = 1_000  # per transaction
 CHECKPOINTS_MAX = 1_000
 BATCHES_MAX = 512  # per Atomic or Transact

@@ -3,8 +3,6 @@
 Any node can handle any of them: decisions are stored in the log, and each write is conditional on the expected state.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Requests and replies for logging in and for managing users, rules and tokens. See the protocol reference."""
 
-from __future__ import annotations
-
 from typing import ClassVar, override
 
 import msgspec

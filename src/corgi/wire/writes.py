@@ -3,8 +3,6 @@
 A request that only prepares a write, such as one that opens a transaction, is not a write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, ATTRIBUTES_AT

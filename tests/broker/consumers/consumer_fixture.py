@@ -1,7 +1,5 @@
 """Three in-memory nodes and scripted members of a consumer group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.errors import BY_NUMBER

@@ -1,7 +1,5 @@
 """A cluster with one consumer group, which members of every protocol can join."""
 
-from __future__ import annotations
-
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers.classic.member import Join
 from corgi.broker.consumers.consumer_members import ConsumerHeartbeat

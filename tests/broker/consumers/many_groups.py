@@ -1,7 +1,5 @@
 """A cluster in which any number of consumer groups join, commit and leave, with every protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

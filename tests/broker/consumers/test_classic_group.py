@@ -1,7 +1,5 @@
 """Kafka's classic group protocol (join, sync, heartbeat, leave), tested on one group without a node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

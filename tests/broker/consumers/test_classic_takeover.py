@@ -1,7 +1,5 @@
 """Classic groups on three in-memory nodes: checkpoints, fencing, other group types, and coordinator failover."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

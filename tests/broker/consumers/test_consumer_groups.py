@@ -1,7 +1,5 @@
 """The consumer group coordinator: assignment, rebalancing, and the rules for commits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import count

@@ -4,8 +4,6 @@ A member reports its partitions only after it has acquired or released one, and 
 Responses may be lost. In every case, no partition has two holders, and a new holder resumes from the checkpoint.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

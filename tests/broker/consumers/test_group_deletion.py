@@ -1,7 +1,5 @@
 """Deleting consumer groups on three nodes: members prevent it, and no cursor outlives it."""
 
-from __future__ import annotations
-
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member, rounds
 from tests.broker.queues import share_cluster

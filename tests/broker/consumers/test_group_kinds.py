@@ -1,7 +1,5 @@
 """One group name with two kinds of member: each pair, in both orders, with each administrative call."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

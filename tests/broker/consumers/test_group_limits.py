@@ -1,7 +1,5 @@
 """The limits of consumer groups: each one's error, the size of records, and the cost of unused groups."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Consumer groups on three in-memory nodes, where coordinators and members fail during a rebalance."""
 
-from __future__ import annotations
-
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, SESSION_MS, ConsumerFixture, Member, even, rounds
 

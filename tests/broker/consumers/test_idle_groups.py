@@ -1,7 +1,5 @@
 """Idle consumer groups: what counts as use, which groups are never idle, expiry, and races with returning consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

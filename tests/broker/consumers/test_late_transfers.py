@@ -1,7 +1,5 @@
 """Transfers that reach a Paxos group after their coordinator was deposed."""
 
-from __future__ import annotations
-
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, SESSION_MS, ConsumerFixture, Member, even, rounds
 

@@ -1,7 +1,5 @@
 """Member epochs in Kafka's consumer protocol: which assignments are sent, and which reports are trusted."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Two Paxos groups that share no node: one loses its majority, and consumers continue in the other."""
 
-from __future__ import annotations
-
 import pytest
 from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member, even, rounds
 

@@ -1,7 +1,5 @@
 """Members protect their share group from deletions and resets across a change of coordinator."""
 
-from __future__ import annotations
-
 import pytest
 from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 

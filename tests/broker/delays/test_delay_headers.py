@@ -1,7 +1,5 @@
 """Delay headers: a batch is split by due time, and is stored once however often the client retries."""
 
-from __future__ import annotations
-
 import cProfile
 from typing import Any
 

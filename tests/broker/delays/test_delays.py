@@ -1,7 +1,5 @@
 """Delayed messages on three nodes: each is published exactly once and never early, whichever node leads."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Schedules, deduplication IDs and named timers through outages, snapshots and purges, on three nodes in memory."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The name of a timer applies to one partition, also for released SDKs and across the activation of that rule."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

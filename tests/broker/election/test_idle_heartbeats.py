@@ -1,7 +1,5 @@
 """Idle nodes send fewer heartbeats, and that neither causes false suspicions nor delays a failover under load."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.command import CommandKind

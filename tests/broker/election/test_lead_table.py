@@ -1,7 +1,5 @@
 """Heartbeats that carry only changed entries, and skip the Paxos groups that are at rest."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

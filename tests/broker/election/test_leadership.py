@@ -1,7 +1,5 @@
 """Leadership transfer: a group returns to its preferred leader, but only when that is certain to help."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

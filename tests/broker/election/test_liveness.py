@@ -1,7 +1,5 @@
 """Liveness checks: requests that wait for a heartbeat echo from other nodes, and when they are answered."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

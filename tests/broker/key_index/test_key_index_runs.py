@@ -1,7 +1,5 @@
 """Runs, merges and counts of the key index, checked against a plain list of postings."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Adding Paxos groups to a running in-memory cluster, and the partitions that go there."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Balancing by load: its result, the rules that it keeps, its explanations, and that it does not flap."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Feature levels: a cluster raises its level once no member can be downgraded to a release that lacks it."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

@@ -1,7 +1,5 @@
 """Operators' membership requests, and the replica moves that they cause, in an in-memory cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

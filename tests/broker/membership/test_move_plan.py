@@ -1,7 +1,5 @@
 """The plan for moving replicas: few moves at a time, urgent ones first, and never to an unusable node."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

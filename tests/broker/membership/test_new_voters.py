@@ -1,7 +1,5 @@
 """When a leader may add a learner to a Paxos group's replica set."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace as Fake
 
 import pytest

@@ -1,7 +1,5 @@
 """Replica placement: enough replicas, in separate failure domains, evenly spread, and with as few moves as possible."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

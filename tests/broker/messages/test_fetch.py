@@ -1,7 +1,5 @@
 """Fetch: long polling of applied batches, per-partition errors, and confirming the end before refusing an offset."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import errors

@@ -1,7 +1,5 @@
 """Produce: one command per group, one reply per request, and a separate result for each batch."""
 
-from __future__ import annotations
-
 from corgi.base import errors
 from corgi.base.cluster.command import COMMAND_HEADER, Command, CommandKind, decode_data
 from corgi.base.ids import META, Origin, TopicId

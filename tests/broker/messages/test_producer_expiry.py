@@ -1,7 +1,5 @@
 """Producer expiry: producers idle for a day are removed a few at a time, and one that returns continues in order."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

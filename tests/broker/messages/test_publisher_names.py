@@ -1,7 +1,5 @@
 """A node records the names of producers."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import errors, levels

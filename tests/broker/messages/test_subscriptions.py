@@ -1,7 +1,5 @@
 """Subscriptions: pushes in the iteration that applies a batch, credit, slow and fast clients, and termination."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import errors

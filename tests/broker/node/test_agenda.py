@@ -1,7 +1,5 @@
 """The ready list and the timers of services."""
 
-from __future__ import annotations
-
 from math import inf
 from unittest.mock import Mock
 

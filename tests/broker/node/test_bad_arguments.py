@@ -1,7 +1,5 @@
 """An invalid number gets an error that names it, every request gets one reply, and other clients are unaffected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The work per event loop iteration is bounded at any scale, because the longest iteration delays all other work."""
 
-from __future__ import annotations
-
 import pytest
 
 from large_worlds import WORLDS

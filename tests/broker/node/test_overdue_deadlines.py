@@ -1,7 +1,5 @@
 """A deadline that stays in the past is reported, and operations that may take long do not hold one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

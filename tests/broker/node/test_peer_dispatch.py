@@ -1,7 +1,5 @@
 """Registration for peer messages, and the checks that come before every handler."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import CorgiError, InvariantError

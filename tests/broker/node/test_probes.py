@@ -1,7 +1,5 @@
 """Readiness and the safe-to-stop check. A node and the SDK must give the same verdict."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.stop_check import LAG_SLOTS_MAX
 from corgi.base.ids import NodeId
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons

@@ -1,7 +1,5 @@
 """The short path for Accepts, compared with the general code."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Small requests that arrive in one event loop iteration share a command, and each gets its own reply."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

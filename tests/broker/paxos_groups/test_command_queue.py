@@ -1,7 +1,5 @@
 """The command queue of a group: which commands may overtake which, and deduplication of forwarded commands."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_data, peek_command
 from corgi.base.ids import Ballot, NodeId, Origin, TopicId, make_origin
 from corgi.base.limits import PENDING_BYTES_MAX

@@ -1,7 +1,5 @@
 """Commands of one node in one group: queueing, resubmission in order, deadlines, gaps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

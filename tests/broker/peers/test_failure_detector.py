@@ -1,7 +1,5 @@
 """The failure detector: one node's view of which peers are alive."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.impairments import Cause

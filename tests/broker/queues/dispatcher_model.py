@@ -1,7 +1,5 @@
 """A dispatcher with two workers, and the operations that tests apply to it."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

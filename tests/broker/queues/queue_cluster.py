@@ -1,7 +1,5 @@
 """Three nodes in memory with one queue topic, and a client that records what it receives."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId

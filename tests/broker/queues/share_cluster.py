@@ -1,7 +1,5 @@
 """Three nodes in memory with one topic, and share group members that talk to its leader."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.errors import BY_NUMBER

@@ -1,7 +1,5 @@
 """Dead letters that the broker writes: any payload, any group name, any history of the dead-letter topic."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

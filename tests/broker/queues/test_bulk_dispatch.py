@@ -1,7 +1,5 @@
 """The dispatcher's steps for many queues at once: they equal the rules for one queue, and cost little for each job."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Jobs that were published one at a time are delivered as slices of their chunk."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Backoffs, leases and locks after the clocks were a year ahead."""
 
-from __future__ import annotations
-
 import pytest
 import share_cluster
 from queue_cluster import TOPIC, Client, QueueCluster

@@ -1,7 +1,5 @@
 """Under random operations, the dispatcher keeps its limits and pauses, and delivers every message in the end."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A message that is deleted in flight keeps its queue under a new leader whose key index never had it."""
 
-from __future__ import annotations
-
 import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 

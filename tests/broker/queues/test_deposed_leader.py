@@ -1,7 +1,5 @@
 """What a deposed leader decided about queues does not reach its successor."""
 
-from __future__ import annotations
-
 import pytest
 from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 

@@ -1,7 +1,5 @@
 """The dispatcher assigns messages to workers as a plain list of the unsettled messages would."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Consumer groups' filters on topics with queues, which the nodes apply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Hot queue detection: the queues with the most recent messages are found among any number, ignoring old messages."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

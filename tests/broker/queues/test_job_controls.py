@@ -1,7 +1,5 @@
 """Messages without a key, priorities, expiry, pauses, limits, counts and purges, on three nodes in memory."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The shortcuts of the job path: runs without a pause, and settlements that share a round."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

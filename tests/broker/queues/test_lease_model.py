@@ -1,7 +1,5 @@
 """Timed leases of share members and polls, compared with a model that keeps one record for each message."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Polls at the leader: one request leases messages, may be repeated, and moves exhausted messages to another topic."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Queue limits on three nodes: the oldest messages expire, whichever node leads, but in-flight messages never do."""
 
-from __future__ import annotations
-
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 

@@ -1,7 +1,5 @@
 """Queues together with retention, full tables, invalid settlements, resets, lost files and internal errors."""
 
-from __future__ import annotations
-
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, Client, QueueCluster
 

@@ -1,7 +1,5 @@
 """Queues with ``cleanup=settled`` on a replica that catches up from a snapshot."""
 
-from __future__ import annotations
-
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 

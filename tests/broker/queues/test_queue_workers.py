@@ -1,7 +1,5 @@
 """Queue workers on three nodes: the leader delivers messages, but not while it cannot confirm its leadership."""
 
-from __future__ import annotations
-
 from corgi.base.ids import TopicId
 from corgi.wire.queue_messages import Work, WorkReply
 from fake_connection import Connection

@@ -1,7 +1,5 @@
 """A settlement that is sent twice takes effect once."""
 
-from __future__ import annotations
-
 import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 

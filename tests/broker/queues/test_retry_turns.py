@@ -1,7 +1,5 @@
 """In an unordered queue, due retries take turns with each other and with new messages."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The handshake with which a purge or a pause takes prefetched messages back from a worker."""
 
-from __future__ import annotations
-
 import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 

@@ -1,7 +1,5 @@
 """Share locks across a change of leader: no key stalls, and none has two members."""
 
-from __future__ import annotations
-
 import pytest
 from share_cluster import GROUP, TOPIC, Member, ShareCluster
 

@@ -1,7 +1,5 @@
 """Members that acknowledge and fetch in separate requests: the next lease shares the acknowledgement's slot."""
 
-from __future__ import annotations
-
 import pytest
 from tests.broker.queues.share_cluster import GROUP, TOPIC, Member, ShareCluster
 

@@ -1,7 +1,5 @@
 """The effect of a share group's settings, and of the limits in a fetch."""
 
-from __future__ import annotations
-
 import pytest
 from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 

@@ -1,7 +1,5 @@
 """Kafka share groups on three nodes: which member gets which message, and how long it stays locked."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Timed leases at the leader: they last until their deadline, and a receipt acts only on its own delivery."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Worker sessions at the leader of a queue partition, on a host with one Paxos group."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

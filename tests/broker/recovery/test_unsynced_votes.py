@@ -1,7 +1,5 @@
 """Recovery of memory groups: the ballots in which a node with a lost disk votes, and the return of an old disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.ids import GroupId, NodeId, Slot

@@ -1,7 +1,5 @@
 """LogAppendTime on three nodes: the leader's timestamps are replicated, whoever leads and whatever its clock says."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

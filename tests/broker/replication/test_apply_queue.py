@@ -1,7 +1,5 @@
 """The apply queue: each event loop iteration applies a bounded number of values, in order, and no group starves."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

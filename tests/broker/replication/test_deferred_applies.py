@@ -1,7 +1,5 @@
 """Work that followers defer: applying chosen values and, for spares, receiving Accepts."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import CommandKind, encode_value
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S

@@ -1,7 +1,5 @@
 """Commands take effect only under the leader that submitted them, unless they opt out."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

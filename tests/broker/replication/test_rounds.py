@@ -1,7 +1,5 @@
 """Shared rounds and spare followers, in a cluster of whole nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import CorgiError

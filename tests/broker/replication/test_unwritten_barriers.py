@@ -1,7 +1,5 @@
 """Barriers that write nothing, and the cases in which they become commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import errors

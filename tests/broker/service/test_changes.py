@@ -1,7 +1,5 @@
 """The feed of changed Paxos groups, which periodic scans follow."""
 
-from __future__ import annotations
-
 from corgi.broker.service.changes import GroupChanges
 
 

@@ -1,7 +1,5 @@
 """The driver of coroutines: order, conditions, scopes and shared operations."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.errors import TIMEOUT, CorgiError, InvariantError

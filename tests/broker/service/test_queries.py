@@ -1,7 +1,5 @@
 """Queries of Paxos group state: the leader answers, on any node, and includes every earlier acknowledged write."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Long-running work is split into steps, with a bound on the total number of steps per event loop iteration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from corgi.broker.service.scopes import Scopes

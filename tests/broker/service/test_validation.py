@@ -1,7 +1,5 @@
 """A topic's rules apply to every produced batch, which is decoded at most once for them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Repair of damaged values: which are requested from peers, and which are no longer needed."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.cluster.command import CommandKind, encode_value

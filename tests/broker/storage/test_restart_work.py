@@ -1,7 +1,5 @@
 """Snapshots that keep restarts short are triggered by the number of values and commands, not by bytes."""
 
-from __future__ import annotations
-
 from corgi.broker.storage.restart_work import READ_SHARE, VALUE_WORK, RestartWork
 
 ONE = VALUE_WORK + 1  # a value with one command

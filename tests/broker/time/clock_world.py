@@ -1,7 +1,5 @@
 """An in-memory cluster in which each node has a clock of its own, and a topic that retains a week."""
 
-from __future__ import annotations
-
 from corgi.base import errors, levels
 from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId

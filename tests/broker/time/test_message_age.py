@@ -1,7 +1,5 @@
 """Retention by age while clocks are wrong."""
 
-from __future__ import annotations
-
 import pytest
 from clock_world import (
     DAY_MS,

@@ -1,7 +1,5 @@
 """The confirmation of forward steps."""
 
-from __future__ import annotations
-
 from clock_world import (
     HOLD_MS,
     HOUR_MS,

@@ -1,7 +1,5 @@
 """Two nodes and their groups' logs, without consensus. The test controls when commands are chosen and applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

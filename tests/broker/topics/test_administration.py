@@ -1,7 +1,5 @@
 """Creating, altering and deleting topics: when each request is answered, and that every group converges on `__meta`."""
 
-from __future__ import annotations
-
 import pytest
 from administration_fixture import GROUPS, AdministrationFixture, Answers, ask
 from hypothesis import given

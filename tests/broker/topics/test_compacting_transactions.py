@@ -1,7 +1,5 @@
 """Compaction of partitions with transactions, at feature level 4 and on the way to it."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

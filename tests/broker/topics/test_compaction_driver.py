@@ -1,7 +1,5 @@
 """Compaction on three nodes: the leader reads and proposes, all replicas apply it, and readers see the result."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

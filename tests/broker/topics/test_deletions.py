@@ -1,7 +1,5 @@
 """DeleteRecords: advancing the log start on request, with offsets checked against a confirmed log end."""
 
-from __future__ import annotations
-
 from corgi.base import errors
 from corgi.base.cluster.command import CommandKind
 from corgi.base.ids import TopicId

@@ -1,7 +1,5 @@
 """The choice of Paxos groups for new partitions."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

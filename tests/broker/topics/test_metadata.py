@@ -1,7 +1,5 @@
 """Metadata, watching, topics, producer ids, status and ping."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from corgi.base import errors

@@ -1,7 +1,5 @@
 """ListOffsets: end offsets and times are confirmed through the log; start offsets come from the applied state."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import errors

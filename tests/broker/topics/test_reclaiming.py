@@ -1,7 +1,5 @@
 """``cleanup=settled`` on three nodes: settled messages are deleted, and unsettled ones keep their offsets."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Retention of a partition, by age and by size."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.ids import CHECKPOINTS, EVENTS, META, LeaderEpoch, Offset, Slot, TopicId

@@ -1,7 +1,5 @@
 """Retention of partitions with gaps in their offsets, and of messages without a timestamp."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base import levels

@@ -1,7 +1,5 @@
 """Lookups by time: records that the index still counts, long searches, and reads that wait or fail."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The history index finds every relevant record, with few reads and bounded memory."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

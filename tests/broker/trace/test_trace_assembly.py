@@ -1,7 +1,5 @@
 """A trace reports the recorded events, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 from traced_partition import TracedPartition
 

@@ -1,7 +1,5 @@
 """One partition on an in-memory node, with helpers to write history and to read traces."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base import levels

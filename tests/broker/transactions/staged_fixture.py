@@ -1,7 +1,5 @@
 """A transaction test cluster at the newest feature level."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from transaction_fixture import Caller, TransactionFixture, code

@@ -1,7 +1,5 @@
 """Requests at a node that hosts no Paxos group: they are answered as at any other node, or the client is redirected."""
 
-from __future__ import annotations
-
 import pytest
 from staged_fixture import StagedFixture
 from transaction_fixture import ALL, Caller, code, end_of, opened

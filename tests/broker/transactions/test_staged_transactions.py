@@ -1,7 +1,5 @@
 """Staged transactions, which are sent in one request, are atomic at whichever point their coordinator dies."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The end of a transaction that begins a new epoch, while the node that serves it dies."""
 
-from __future__ import annotations
-
 import pytest
 from transaction_fixture import TransactionFixture, opened
 

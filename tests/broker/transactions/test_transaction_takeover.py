@@ -1,7 +1,5 @@
 """Transactions on three nodes: a node may die between any two steps, and all nodes still reach the same outcome."""
 
-from __future__ import annotations
-
 import pytest
 from transaction_fixture import Caller, TransactionFixture, code, end_of, opened
 

@@ -1,7 +1,5 @@
 """Transactions through a node's request API: who may begin one, what readers see, how they end, and fencing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

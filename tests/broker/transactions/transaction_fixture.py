@@ -1,7 +1,5 @@
 """Three in-memory nodes and a client that runs transactions on them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

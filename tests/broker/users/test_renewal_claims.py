@@ -1,7 +1,5 @@
 """Gateways that reach different nodes agree on which of them renews a console session."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.base.auth.providers import OutsideIdentity

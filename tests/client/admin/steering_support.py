@@ -1,7 +1,5 @@
 """Helpers for the tests of ``mq.jobs``."""
 
-from __future__ import annotations
-
 import asyncio
 
 from corgi.broker.queues.endings import Endings

@@ -1,7 +1,5 @@
 """The key of a cancelled job waits for the job's consumer, whatever happens to the lease, the log or the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

@@ -1,7 +1,5 @@
 """A changed limit reaches prefetched jobs, and counts the running ones, also under the next leader."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The limits of the arguments of every job control: a bad one is an error with a code, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 

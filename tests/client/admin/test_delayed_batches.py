@@ -1,7 +1,5 @@
 """Each message of a batch with delay headers is a job of its own."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A timed lease that has ended holds nothing back, also under the next leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

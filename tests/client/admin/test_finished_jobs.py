@@ -1,7 +1,5 @@
 """``mq.jobs.finished``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

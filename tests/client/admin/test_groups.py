@@ -1,7 +1,5 @@
 """``mq.groups`` and `corgi group`: inspecting and managing consumer groups."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

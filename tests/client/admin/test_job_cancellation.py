@@ -1,7 +1,5 @@
 """``mq.jobs.cancel``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The last error and traceback of a job that waits for a retry."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """``mq.jobs.list``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """``mq.jobs.run_now`` ends a job's wait, and ``message.postpone`` begins one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Consumer group lateness, as reported to users."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

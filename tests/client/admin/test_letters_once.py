@@ -1,7 +1,5 @@
 """Dead letters are written, replayed and retried once, also if that takes two writes and is interrupted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """An operation on dead letters that are named by their IDs reads only those and their neighbours."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Retries and controls on a topic with queues, for and beside consumer groups that read it by offset."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """No page has more than ``PAGE_BYTES``, and the pages of a listing still have every item once."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A postponed job is not a failing one, and a postponement counts once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

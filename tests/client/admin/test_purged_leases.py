@@ -1,7 +1,5 @@
 """Purges and trims of jobs that have timed leases."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Dead letters of typed topics and iterators, and the operations behind ``corgi dlq``."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker's name and a failure's reason are only texts, whatever they spell, with and without feature level 6."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from steering_support import G, topic_with

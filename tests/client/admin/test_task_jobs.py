@@ -1,7 +1,5 @@
 """The jobs of task frameworks: finding them by task, running after the acknowledgement, and end notices."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """An action for a consumer group that does not exist in its topic is refused."""
 
-from __future__ import annotations
-
 import pytest
 from steering_support import G, topic_with
 

@@ -1,7 +1,5 @@
 """``mq.queues.workers``."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """What an app accepts and refuses at import, and direct calls. Nothing here connects."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import dataclass

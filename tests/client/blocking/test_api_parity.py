@@ -1,7 +1,5 @@
 """The synchronous API has the methods and signatures of the asynchronous one."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, Unpack, get_args, get_origin, get_overloads
 

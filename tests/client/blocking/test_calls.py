@@ -1,7 +1,5 @@
 """Blocking calls into an event loop's thread: when a caller gives up, and what then becomes of the call."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -1,7 +1,5 @@
 """The generator of the synchronous client's forwarders."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 from pathlib import Path

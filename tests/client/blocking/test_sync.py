@@ -1,7 +1,5 @@
 """The synchronous API: the same method names, called from threads without an event loop."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

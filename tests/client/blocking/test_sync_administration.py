@@ -1,7 +1,5 @@
 """Dead letters, searches, pages and health through the synchronous client."""
 
-from __future__ import annotations
-
 import corgi
 from waiting import PATIENCE_S
 

@@ -1,7 +1,5 @@
 """Settling messages, transactions and prepared messages in the synchronous API."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

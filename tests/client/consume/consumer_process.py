@@ -1,7 +1,5 @@
 """A consumer process for tests to kill. It prints "partition offset" to stdout for each message that it handles."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """Helpers for the tests of consumer groups."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One way to run a test's handler on every source and through every API, for the runner's contract tests."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

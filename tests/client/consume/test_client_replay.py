@@ -1,7 +1,5 @@
 """``mq.replay`` and ``read="uncommitted"``: reading between two positions, and reading from open transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Failures of a consumer in a group: each has an error code or a documented outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Consumer groups in virtual time: which messages are handled, in what order and how often, and which are not."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -3,8 +3,6 @@
 One transaction contains both the results and the checkpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """A header name that is not UTF-8, as Kafka's clients for Go and C can send it, stops no reader of a plain topic."""
 
-from __future__ import annotations
-
 import pytest
 
 import corgi

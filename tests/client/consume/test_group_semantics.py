@@ -1,7 +1,5 @@
 """At-most-once and exactly-once processing in consumer groups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """The start of a consumer group: its first offsets, readiness, and waiting for a topic or partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 Members join, move and are killed, and so is the coordinator. Every message is handled, and the group becomes stable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator

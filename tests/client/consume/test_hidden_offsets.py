@@ -1,7 +1,5 @@
 """Transaction marker offsets, which readers never receive, and batch boundaries, which are invisible to users."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """mq.get and mq.history in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

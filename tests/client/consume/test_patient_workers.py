@@ -1,7 +1,5 @@
 """Workers that outlast an outage of their dependencies, or that start before their topic exists."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The pull receiver in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import select

@@ -1,7 +1,5 @@
 """Topics with queues through the SDK: reading one queue in order, handlers for all queues, retries and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

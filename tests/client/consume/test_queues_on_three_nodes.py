@@ -1,7 +1,5 @@
 """Queue workers while leaders are killed: no message is lost or reordered, and no queue has two workers at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 

@@ -1,7 +1,5 @@
 """The contract of the handler runner, checked on every source and through the asynchronous and synchronous APIs."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import gc

@@ -1,7 +1,5 @@
 """``cleanup=settled`` through the SDK: workers, stuck messages, groups that are declared late, and resets."""
 
-from __future__ import annotations
-
 import asyncio
 
 import corgi

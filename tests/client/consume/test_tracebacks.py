@@ -1,7 +1,5 @@
 """The tracebacks of failed handlers, in the log and in dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

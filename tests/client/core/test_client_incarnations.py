@@ -1,7 +1,5 @@
 """The client core when its cluster gets another incarnation."""
 
-from __future__ import annotations
-
 import pytest
 from tests.client.model_cluster import NOTHING, ModelCluster
 

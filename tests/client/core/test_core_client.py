@@ -1,7 +1,5 @@
 """The client core: links, leaders, topics and requests, with nodes that join, leave, misreport or go silent."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

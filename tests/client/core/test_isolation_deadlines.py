@@ -1,7 +1,5 @@
 """How long a running suspect keeps others from starting."""
 
-from __future__ import annotations
-
 import pytest
 
 from corgi.client.core.isolation import Deadlines, Isolation

@@ -1,7 +1,5 @@
 """The group membership protocol of a consumer, message by message, against a scripted coordinator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.client.model_cluster import TOPIC, ModelCluster, Request

@@ -1,7 +1,5 @@
 """Partition selection, which must match Kafka's clients."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The number of batches in flight to a node, at low and high latency."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

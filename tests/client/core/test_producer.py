@@ -1,7 +1,5 @@
 """The client's producer against nodes that crash, reject requests, fail to respond or disagree about the leader."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

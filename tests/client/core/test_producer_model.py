@@ -5,8 +5,6 @@ requests, move leaders and advance time. Finally all faults are healed, and the 
 records.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Progress tracking compared with a linearly searched list, and lanes checked against the rules of per-key order."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's subscriber delivers each record once and in order, even if nodes repeat, corrupt or omit data."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``mq.atomic()`` in virtual time: all or nothing, in one command or in two phases."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

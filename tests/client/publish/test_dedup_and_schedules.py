@@ -1,7 +1,5 @@
 """Deduplication IDs, timer IDs and recurring schedules in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest import mock

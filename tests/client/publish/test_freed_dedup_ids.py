@@ -1,7 +1,5 @@
 """``mq.topics.free_dedup_id``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

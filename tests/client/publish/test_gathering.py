@@ -1,7 +1,5 @@
 """Concurrent deduplicated, delayed and unique publishes share requests and commands."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """``mq.prepare()`` in virtual time: messages settled by their producer, or by another client on its behalf."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Delayed messages through the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """LogAppendTime and the timestamp bounds, on every path by which the SDK stores a message."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

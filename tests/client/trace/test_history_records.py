@@ -1,7 +1,5 @@
 """The client reads the records of `__checkpoints` as the nodes write them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.inspect import IntType, StrType, TupleType, VarTupleType, type_info

@@ -1,7 +1,5 @@
 """``mq.search``, ``mq.trace_page``, and the reads of ``mq.topics`` that affect no consumer."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial

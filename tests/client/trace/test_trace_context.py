@@ -1,7 +1,5 @@
 """`traceparent` and `tracestate` pass from a handled message to everything that its handler publishes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

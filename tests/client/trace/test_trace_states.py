@@ -1,7 +1,5 @@
 """Traces of messages that were not simply handled: skipped, in flight, delayed, purged, aborted or deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

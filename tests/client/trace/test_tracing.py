@@ -1,7 +1,5 @@
 """Message traces through the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Which addresses ``connect`` uses when it is given none."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Everything that a client sends in one event loop iteration is flushed together at its end."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The client against ports that are not Corgi nodes, nodes that reject it, and nodes that lose responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How arguments, URLs, profiles and the environment select a cluster and an identity."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Client failover on three nodes: no message is lost, duplicated or reordered when one node fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator

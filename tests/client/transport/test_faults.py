@@ -1,7 +1,5 @@
 """Internal errors in the client: pending calls fail instead of hanging, and new calls are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

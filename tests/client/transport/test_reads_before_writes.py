@@ -1,7 +1,5 @@
 """A call's ``timeout`` also covers the lookup of a topic that precedes its write."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

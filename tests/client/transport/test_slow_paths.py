@@ -1,7 +1,5 @@
 """Nothing is sent twice because a link, a disk or a handler is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -3,8 +3,6 @@
 One uses the SDK, and one the SQS API. The program prints the location of its SDK.
 """
 
-from __future__ import annotations
-
 import time
 
 from contract_sqs import sqs

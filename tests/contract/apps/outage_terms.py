@@ -1,7 +1,5 @@
 """The cells and the shrunk timeouts of the outage matrix, on which the suite and the applications agree."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

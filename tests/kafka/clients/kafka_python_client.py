@@ -1,7 +1,5 @@
 """The test programs described in README.md, for kafka-python. Continuous publishing and reading is in steady.py."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

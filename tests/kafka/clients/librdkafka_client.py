@@ -1,7 +1,5 @@
 """The ``share``, ``assigned`` and ``outlast`` programs described in README.md, for librdkafka."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

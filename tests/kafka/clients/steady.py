@@ -5,8 +5,6 @@ record that was acknowledged or read, it prints a line "number offset time", wit
 Values are padded with spaces to SIZE bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

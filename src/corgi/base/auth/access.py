@@ -9,8 +9,6 @@ And consuming covers the consumer group's retry and dead-letter topics. For all 
 results extend to its companion topics, and a pattern grants no writes to a queue's inner parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The times of a client's certificate that a login is judged by."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

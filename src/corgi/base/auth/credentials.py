@@ -7,8 +7,6 @@ The text form is that of RFC 5803, which other programs also write:
 Passwords are used as UTF-8 without SASLprep, as in Kafka and its clients.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -4,8 +4,6 @@ The construction is SIV with HMAC-SHA-256: the tag authenticates the content, an
 nonce makes two cursors of the same range differ.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 

@@ -4,8 +4,6 @@ The same structs are stored in the log and in snapshots, exchanged between nodes
 ever added at the end. No record holds a password or a token, only values derived from them.
 """
 
-from __future__ import annotations
-
 from typing import Literal, override
 
 import msgspec

@@ -3,8 +3,6 @@
 Generated names end with the cluster id, so a CA can serve several clusters without their nodes accepting each other.
 """
 
-from __future__ import annotations
-
 import re
 
 NAME_MAX = 253  # the longest DNS name

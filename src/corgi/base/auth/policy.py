@@ -4,8 +4,6 @@ File users and rules apply until they are imported. The first administrator appl
 which copies it. A policy never changes; the node builds a new one when the directory's users or rules change.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Iterable
 from dataclasses import replace

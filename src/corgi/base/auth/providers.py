@@ -4,8 +4,6 @@ An outside identity has the rights of the directory's entries for its subject an
 user that nobody can log in as.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec

@@ -3,8 +3,6 @@
 A pattern is a name, a prefix followed by ``*``, or ``*`` alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from corgi.base.auth.access import ANY_NAME, CLUSTER_NAME, NAMESPACES, Kind, Operation, Rule

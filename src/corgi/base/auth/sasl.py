@@ -6,8 +6,6 @@ exist. This module knows nothing of Kafka's requests, and has no randomness or c
 runs the key derivation.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -1,7 +1,5 @@
 """The client side of SCRAM (RFC 5802), without channel binding and without I/O."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac

@@ -5,8 +5,6 @@ directory's, or else the real users' credentials. So it looks like a real one, a
 restart, and on every node.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

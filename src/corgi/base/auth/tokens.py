@@ -1,7 +1,5 @@
 """The text form of tokens. A token has 256 random bits, so a plain SHA-256 protects the stored copy."""
 
-from __future__ import annotations
-
 import base64
 from hashlib import sha256
 

@@ -4,8 +4,6 @@ The CRC does not cover the base offset and leader epoch, so a read patches the f
 stored. All integers are big-endian.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

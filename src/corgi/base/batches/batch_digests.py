@@ -11,8 +11,6 @@ A digest ignores the header's timestamps, because KafkaJS stamps each retry anew
 Both are the same excerpt of the header, from the leader epoch to the maximum timestamp.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 

@@ -13,8 +13,6 @@ highest timestamp so far in the partition. ``slots``, ``nodes`` and the notes sa
 Invariant: a chunk has at least one batch, in offset order, and spans at most SPAN_MAX offsets.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

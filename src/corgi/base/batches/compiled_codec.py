@@ -8,8 +8,6 @@ The module is private to aiokafka, so any release may move or change it. If it i
 sample differently, this import fails.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.machinery
 import importlib.util

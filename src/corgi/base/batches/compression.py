@@ -5,8 +5,6 @@ members, and snappy with xerial framing. Raw snappy, which librdkafka writes, is
 expand to gigabytes, so no function allocates more than the caller's limit.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 

@@ -1,7 +1,5 @@
 """Header names that are not UTF-8. Kafka stores them, and its Java client reads them, but the compiled codec cannot."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from corgi.base.batches.batch import HEADER_BYTES, parse_header

@@ -10,8 +10,6 @@ the blocks and their directories come before the object's chunk. All numbers are
 The table's checksum also covers the Paxos group and the object's number, so no other object passes for this one.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Generator

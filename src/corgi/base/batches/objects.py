@@ -10,8 +10,7 @@ cluster and of a copy of its disks have different names:
     CLUSTER/INCARNATION/nodes/NODE      an empty object, which shows that this node uses the same store
 """
 
-from __future__ import annotations
-
+import builtins
 import re
 import struct
 from collections.abc import Callable
@@ -79,7 +78,7 @@ class ObjectStore(Protocol):
         """Like ``put``, but only if the object is ``old``, or absent for None. Not every store does that atomically."""
         ...
 
-    def list(self, folder: str, done: Callable[[list[Listed] | CorgiError], None]) -> None: ...
+    def list(self, folder: str, done: Callable[[builtins.list[Listed] | CorgiError], None]) -> None: ...
 
     def delete(self, name: str, done: Callable[[CorgiError | None], None]) -> None: ...
 

@@ -1,7 +1,5 @@
 """Parsing and classification of host:port addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import NamedTuple, override
 

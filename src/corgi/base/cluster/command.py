@@ -18,8 +18,6 @@ disk and back. A value without commands is a no-op.
 that ``writer`` names follow each other. Both are 0 below feature level 5.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from enum import IntEnum

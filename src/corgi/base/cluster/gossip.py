@@ -1,7 +1,5 @@
 """Gossip packet types. The decoder enforces the bounds annotated on each field."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Nodes determine their impairments (``broker/peers/progress``), and report them in heartbeats and status replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import NamedTuple

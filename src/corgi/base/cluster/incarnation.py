@@ -4,8 +4,6 @@ A cluster id comes from the configuration, so it is the same after all disks wer
 history under that id. It is created when a cluster is founded, restored from a backup, or recovered from survivors.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Annotated, Literal

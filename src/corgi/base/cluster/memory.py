@@ -1,7 +1,5 @@
 """A reading of a node's memory, and the names of its uses. The runtime, the broker and the status report share them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 USE_PREFIX = "memory_use_"  # of the counters in a node's status

@@ -4,8 +4,6 @@ Each change adds or removes one node and names the slot of the set that it repla
 The consensus layer only asks whether a value may change the set. The resulting set is part of the group's state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 

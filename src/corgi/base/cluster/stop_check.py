@@ -3,8 +3,6 @@
 A node applies it to its peers' heartbeats (``broker/node/probes``), and the SDK to the nodes' status replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from corgi.base.cluster.impairments import Impairment, why_blocked, why_cut_off

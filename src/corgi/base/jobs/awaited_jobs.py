@@ -4,8 +4,6 @@ A worker writes it to ``TOPIC.results``, in the batch's partition, before it pos
 in blocks, so that the jobs of a batch can be compared with a settled set in a few operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated
 

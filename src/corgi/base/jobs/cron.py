@@ -4,8 +4,6 @@ A job at a fixed time of day runs once on both days on which the clocks change: 
 the first of the repeated hours. A job with a wildcard in its hour or minute field follows elapsed time.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, tzinfo
 lazy from zoneinfo import ZoneInfo
 

@@ -6,8 +6,6 @@ why it failed. Records in retry topics have the same format.
 Invariant: every message that a topic has accepted has a dead letter of at most ``letter_bytes_max`` bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from itertools import islice

@@ -5,8 +5,6 @@ The types are the same on the wire and on disk. ``broker/queues/takeovers`` deci
 Invariant: a takeover never changes a limit that an operator has set.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

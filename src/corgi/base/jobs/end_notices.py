@@ -4,8 +4,6 @@ A notice has the job's value and headers. A value that does not fit is left out.
 the job's ID as its key. It is thus a queue of its own, which takes turns with the many keyless notices of a purge.
 """
 
-from __future__ import annotations
-
 from corgi.base.jobs import dead_letters
 from corgi.base.jobs.job_headers import EXPIRES_AT, FOLLOW_UP, FOLLOWS, PRIORITY
 from corgi.base.jobs.job_results import IDENTITY

@@ -4,8 +4,6 @@ Entries are only appended. Two attempts can both append one for the same step, a
 outcome. Every reader therefore takes the first entry of each kind and name, and all agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 from hashlib import blake2b

@@ -6,8 +6,6 @@
 Both are decimal text, and stay on the message. If a header is repeated, the last one counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 from zlib import crc32

@@ -5,8 +5,6 @@ A topic with the setting ``results_group`` has two companion topics, which are c
 ``TOPIC.batches`` has one job for each batch, whose result is also stored in ``TOPIC.results``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Literal, NamedTuple

@@ -15,8 +15,6 @@ of the client; this layer can import none of them.
 Invariant: ``by`` and ``why`` of a stored record are in the old form at every level, because released SDKs read them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

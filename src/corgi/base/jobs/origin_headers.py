@@ -1,7 +1,5 @@
 """Headers that say why a message was published, and the ids of timers that applications name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 

@@ -3,8 +3,6 @@
 They are stored with the group's settled set in every partition, and are the same on the wire and on disk.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, insort
 from operator import attrgetter

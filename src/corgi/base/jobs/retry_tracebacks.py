@@ -3,8 +3,6 @@
 An outage fails many jobs with the same traceback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.jobs.dead_letters import bounded_traceback

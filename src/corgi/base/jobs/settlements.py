@@ -1,7 +1,5 @@
 """The verdicts and causes of settlements, and how traces show them. Their numbers are stored, and sent to clients."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"

@@ -3,8 +3,6 @@
 No replicated state depends on them. The field order of these structs is part of the wire and disk formats.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.base.support.offset_ranges import Ranges

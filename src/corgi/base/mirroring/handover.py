@@ -3,8 +3,6 @@
 The source's record is two topic settings, which freeze the topic. The target's is a label of the promoted topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from corgi.base.cluster.incarnation import history_id

@@ -6,8 +6,6 @@ applying it twice does no harm. Items have nothing that is specific to a cluster
 deadlines.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Annotated, Literal
 

@@ -3,8 +3,6 @@
 The mirror, the broker and the state machine share these definitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from hashlib import blake2b
 from typing import Annotated, Literal

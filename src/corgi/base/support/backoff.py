@@ -1,7 +1,5 @@
 """Exponential backoff with jitter, so that clients and nodes do not retry in lockstep."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

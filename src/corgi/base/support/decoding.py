@@ -1,7 +1,5 @@
 """Decoding of bytes that may be malformed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Formatting of counts, durations and sizes in messages for users."""
 
-from __future__ import annotations
-
 
 def plural(number: int, noun: str) -> str:
     """Format a count: "1 message", "2 messages"."""

@@ -1,7 +1,5 @@
 """numpy, imported on first use. A node without queue topics saves its 15 MB and 0.1 s of start-up time."""
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING
 

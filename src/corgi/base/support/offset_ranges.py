@@ -1,7 +1,5 @@
 """Sets of offsets, represented as sorted, non-overlapping, half-open ranges."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import itemgetter

@@ -4,8 +4,6 @@
 quotes, only its words are recognised.
 """
 
-from __future__ import annotations
-
 import re
 
 QUOTED_CHARACTERS_MAX = 200

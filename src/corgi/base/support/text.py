@@ -1,7 +1,5 @@
 """Text that may begin with a byte order mark, as files from Windows tools do."""
 
-from __future__ import annotations
-
 import json
 
 _MARKED = ("utf-8-sig", "utf-16", "utf-32")  # these codecs read the mark and remove it

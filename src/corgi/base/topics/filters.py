@@ -5,8 +5,6 @@ A filter is a label of its topic, so backups and mirrors of any release copy it 
 Invariant: a stored filter that cannot be read matches every message, so that none is lost.
 """
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The batches that a topic accepts although it has reached ``max_bytes`` (ADR 64)."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Buffer
 from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE, RETRY_OF
 from corgi.base.records import iter_batch

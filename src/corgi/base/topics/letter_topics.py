@@ -9,8 +9,6 @@ The SDK, the console and the metrics all use these rules, so that their counts a
   messages count, for each topic that names it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The hash murmur2 of Kafka's Java client, and the slices of a partition. Partitions are in ``partitioners``."""
 
-from __future__ import annotations
-
 import struct
 
 _SEED = 0x9747B28C

@@ -3,8 +3,6 @@
 Invariant: every pair of topic and consumer group has a legal dead-letter topic name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Iterator
 from hashlib import sha256

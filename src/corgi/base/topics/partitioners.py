@@ -6,8 +6,6 @@ Other modules take a topic's function from its settings, and never name a hash.
 Invariant: a function never changes, because stored keys would move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32

@@ -5,8 +5,6 @@ group records which letters are resolved. An operation that takes a topic or con
 becomes of these parts. ``TREATMENTS`` states that for every role, and ``base/topics/part_names`` spells their names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Literal, NamedTuple

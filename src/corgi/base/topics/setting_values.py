@@ -3,8 +3,6 @@
 ``check`` is strict, and ``read`` is lenient: stored text may come from another release, with other bounds.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import override

@@ -1,7 +1,5 @@
 """Names for the usual combinations of topic settings. A client expands a name, so the cluster stores only settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The rules for the names of topics."""
 
-from __future__ import annotations
-
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import RESERVED_NAMES

@@ -7,8 +7,6 @@ reference.
 Invariant: parsing never fails, and the same text always gives the same value, because old logs are applied again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import lru_cache

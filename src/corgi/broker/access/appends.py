@@ -4,8 +4,6 @@ Records that only a consumer's rights permit are marked. A batch of jobs names t
 publishes later, so its submitter must be allowed to publish there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from functools import partial
 from itertools import accumulate

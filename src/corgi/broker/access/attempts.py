@@ -4,8 +4,6 @@ An address may fail FAILURES_FREE times at once, and then once per FAILURE_S, ov
 paid for before it is judged, and refunded unless it fails. Guesses in parallel therefore gain nothing.
 """
 
-from __future__ import annotations
-
 FAILURES_FREE = 20
 FAILURE_S = 0.2
 ADDRESSES_MAX = 10_000  # beyond it, the address that failed longest ago is forgotten

@@ -6,8 +6,6 @@ or any permission are disconnected. That ends their subscriptions, workers and l
 Invariant: if that is interrupted by an exception, nothing is granted until it has been repeated.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A denial names the missing permission, but never a topic that the caller may not describe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 

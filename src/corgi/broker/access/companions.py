@@ -1,7 +1,5 @@
 """The rights on the companions of a topic with results (``base/jobs/job_results``), which follow from those on it."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Consumer
 from corgi.base.jobs import job_results
 from corgi.base.topics import part_names

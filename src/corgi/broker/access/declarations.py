@@ -5,8 +5,6 @@ The message class in ``wire`` has the rest: the request's number, its reply and 
 Invariant: a request whose declaration has no permission is denied on every connection that has a guard.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

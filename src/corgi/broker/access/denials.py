@@ -1,7 +1,5 @@
 """A node's recent denials and failed logins, for operators. Equal ones are counted, and logging is rate-limited."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId

@@ -4,8 +4,6 @@ An action is lower-case words with hyphens, the same for every protocol. Subject
 know, never topic ids or the fields of a request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base.ids import TopicId

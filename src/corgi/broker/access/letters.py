@@ -8,8 +8,6 @@ topic exists, from the request. Neither is trusted: the group must reproduce the
 read that group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from heapq import nlargest
 

@@ -4,8 +4,6 @@ Only the node that receives a request checks it. Forwarded commands, queries, ac
 trusted.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.auth.access import Kind, Operation

@@ -7,8 +7,6 @@ one does not seal the cut (``state.backups``).
 Invariant: a group's writes are paused for at most the time that the coordinator asked for, even if it dies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import CommandKind, encode_command, encode_value

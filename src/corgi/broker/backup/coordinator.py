@@ -11,8 +11,6 @@ group fails a step, the attempt is aborted and repeated under a new id.
 Invariant: no second barrier is requested before all first barriers are applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.errors import CorgiError

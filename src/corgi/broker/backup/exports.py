@@ -6,8 +6,6 @@ when the backup releases the cut, when its lease expires, or when the disk is fu
 Invariant: while an export exists, every value that its snapshot refers to is live.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile

@@ -4,8 +4,6 @@ It costs nothing while idle: the node calls ``proceed`` and ``expire`` only whil
 because the heartbeats make ``expire`` frequent enough.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ balances the load while moving as few units as possible. It keeps the least load
 or two per unit and per member, and runs in steps of bounded length.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Generator, Iterable, Mapping
 from itertools import groupby, islice

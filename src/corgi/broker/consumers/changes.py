@@ -6,8 +6,6 @@ A deletion first revokes each unit with an OWNER command that has no member and 
 its cursor. A concurrent transfer makes that fail, so a unit is never left half changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple

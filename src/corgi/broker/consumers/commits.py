@@ -5,8 +5,6 @@ that names its expected version gets a command of its own. Checkpoints with resu
 they must all be in one Paxos group. Any node accepts a Commit; ownership is checked when it is applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from corgi.base.batches.batch import check_batch

@@ -8,8 +8,6 @@ A pattern subscription is resolved at every heartbeat, to the matching topics th
 coordinator, a new matching topic is an ordinary change of subscription.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ group), and show each member the units that the cursors say it owns. A deposed c
 record writes name its ballot, and its transfers its term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import override

@@ -14,8 +14,6 @@ leader lifts its fence once that of the coordinator is gone.
 Invariant: nothing is deleted before the decision, and no settled set after its fence is lifted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Protocol

@@ -6,8 +6,6 @@ Only the group's record is deleted, and only if it has not changed between two s
 Only a term removes dead members, so a new leader also begins one for the stored members, even if no client asks.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import override
 

@@ -4,8 +4,6 @@ A partition with a higher number was added later, so its owners read it from its
 ``start``. The counts are in the group's record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 
 from corgi.base.ids import TopicId

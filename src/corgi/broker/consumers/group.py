@@ -12,8 +12,6 @@ Invariant: a unit is transferred to a member only if no other live member holds 
 has run out. A member is shown a unit only while the unit's cursor names it and the record contains it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import islice

@@ -8,8 +8,6 @@ The write that replaces a share group's record by a consumer group's also moves 
 ``records.share_settings_key`` (``Terms.write``). Invariant: that record exists only beside a consumer group's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import NamedTuple

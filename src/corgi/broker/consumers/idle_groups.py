@@ -9,8 +9,6 @@ A consumer may return at any moment, so a list of idle groups only names candida
 Invariant: a join or a commit that succeeds either keeps the whole group, or takes effect after its deletion.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from math import inf

@@ -11,8 +11,6 @@ A group is never idle if it has anything besides plain offsets, because its dele
 - a filter, or share settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """Consumer lag in the partitions that this node leads, for metrics and alerts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice, product
 from typing import NamedTuple

@@ -9,8 +9,6 @@ release, or when the response that assigned it was lost. A unit that was taken f
 assigned again, so the member always resumes from the checkpoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

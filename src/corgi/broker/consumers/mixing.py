@@ -6,8 +6,6 @@ A join is refused beside a member of the other kind. A new coordinator does not 
 heard from them, so the rule that matters is the other one: a Kafka consumer is never given a cursor with ranges.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.broker.consumers.group import ConsumerGroup, KafkaHeartbeat
 from corgi.wire.group_messages import GroupHeartbeat

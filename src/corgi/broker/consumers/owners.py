@@ -7,8 +7,6 @@ the term is recorded in each Paxos group before it is read (``term_fence``).
 Invariant: an answer never overwrites anything learned after its query was sent.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 

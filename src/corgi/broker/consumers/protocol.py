@@ -9,8 +9,6 @@ A string is an i16 length followed by UTF-8. Bytes that do not decode are read a
 another format.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -6,8 +6,6 @@ Each query is a generator of rows. It yields None for work that gives no row, so
 long search between steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

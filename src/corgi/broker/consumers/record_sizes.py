@@ -4,8 +4,6 @@ The record has each distinct subscription once. The members together are limited
 a description of the group, and the JoinGroup response for its leader, repeat the subscription of each.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable
 from typing import NamedTuple

@@ -7,8 +7,6 @@ A group with members is written in a packed format, which has each distinct subs
 ``decode_record`` unpacks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import sha256

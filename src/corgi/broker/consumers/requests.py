@@ -5,8 +5,6 @@ leaders of the Paxos groups concerned. A failure is reported in the reply's own 
 distinguish it from a malformed request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import product
 

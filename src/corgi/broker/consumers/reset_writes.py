@@ -4,8 +4,6 @@ A cursor is first revoked by an OWNER command that has no member and the next ow
 written under that epoch, so a concurrent transfer makes it fail. A settled set needs one record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple

@@ -15,8 +15,6 @@ A coordinator that finds such a record continues at step 3, before it serves any
 Invariant: while the record exists, the consumer group's term has it in ``resets``, and no deletion is decided.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

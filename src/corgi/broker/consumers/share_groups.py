@@ -8,8 +8,6 @@ Invariant: under one group name, no topic has both share members and members tha
 separate, so both would get every message. The member that subscribes second is refused, and removed if it had joined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple, override

@@ -4,8 +4,6 @@ Any node can read them, by querying the leaders of the Paxos groups. They can be
 no members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

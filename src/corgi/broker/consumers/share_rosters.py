@@ -7,8 +7,6 @@ last of them.
 Invariant: a join succeeds only once the member is in the stored roster.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from corgi.broker.consumers.group_configs import GroupConfigs

@@ -4,8 +4,6 @@ Such a partition has no cursor yet, so only the topic's first partition shows wh
 other nodes, each scrape of the metrics queries it for the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import override
 

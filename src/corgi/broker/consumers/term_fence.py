@@ -3,8 +3,6 @@
 Invariant: a term reads owners only from Paxos groups that refuse the transfers of earlier terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base.cluster.command import CommandKind

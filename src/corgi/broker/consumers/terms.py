@@ -8,8 +8,6 @@ with all its operations, when the ballot changes, when a skipped Paxos group rec
 Invariant: nothing is coordinated in a term before it has begun or after it has ended.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from typing import NamedTuple, override

@@ -5,8 +5,6 @@ pattern times the length of the name. Both are bounded, and the topics are scann
 iterations. Each topic is matched once per pattern, however many members use it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """The query for a consumer group's waiting jobs, which its description does not count as lag."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

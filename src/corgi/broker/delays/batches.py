@@ -3,8 +3,6 @@
 A separate batch for each message would cost every replica and reader more than the message itself.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.batch import parse_header
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError

@@ -7,8 +7,6 @@ that has fired meanwhile, and the submit then starts the next job.
 Invariant: a deduplication entry for the request is part of the command, so a late copy changes nothing.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import override
 

@@ -1,7 +1,5 @@
 """The service that publishes messages with a deduplication ID, a timer name or a unique name, and frees IDs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b

@@ -6,8 +6,6 @@ of the timers has ended. So a message is published once, even if it becomes due 
 Invariant: a request has one command in flight, with the timers that are due first, so a key keeps its order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable
 from functools import partial

@@ -13,8 +13,6 @@ for another reason, all timers of its topic wait, which keeps their order, and i
 Invariant: one command per Paxos group is in flight, so a retry cannot be overtaken by later timers.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import override
 

@@ -6,8 +6,6 @@ Such a schedule would be silent until that future arrives. It is planned again o
 Invariant: a leader reviews each schedule once per term and per step of the date.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import override

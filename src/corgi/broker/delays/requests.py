@@ -1,7 +1,5 @@
 """Requests that start, cancel and list timers. Any node accepts them, because they only append to or read the log."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b

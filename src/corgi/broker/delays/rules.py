@@ -1,7 +1,5 @@
 """The permissions, filters and audit entries of the requests about timers and schedules."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation

@@ -7,8 +7,6 @@ ended stay in it until they reach the top.
 Invariant: once filled, the window has every pending timer up to its bound, except those that the caller has popped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from heapq import heappop, heappush
 

@@ -13,8 +13,6 @@ to the version that was read. Of two concurrent puts, at least one therefore see
 Invariant: a copy is activated only while all others are stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 import msgspec

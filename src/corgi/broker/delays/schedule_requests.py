@@ -1,7 +1,5 @@
 """Requests that change and list recurring schedules. Any node accepts them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest

@@ -4,8 +4,6 @@ A new leader may repeat a command of its predecessor. The second one finds the s
 While a schedule's owner may not publish, its times pass without a message.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple, Protocol, override

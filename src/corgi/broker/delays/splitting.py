@@ -4,8 +4,6 @@ The timer table does not know how many messages a timer has. So a leader reads `
 topic with the ``delays`` setting has timers. It does so again when the level rises or a standby is promoted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import override

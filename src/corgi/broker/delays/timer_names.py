@@ -4,8 +4,6 @@ Such an earlier timer has only its name in the state, so its message is read to 
 is active, so a replica that has applied the level knows them all.
 """
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId

@@ -6,8 +6,6 @@ if the timer fires or is replaced meanwhile, and the client's next attempt finds
 Invariant: a deduplication entry with the request's token is part of the command, so a late copy changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from hashlib import blake2b
 from typing import NamedTuple

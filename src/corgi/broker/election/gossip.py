@@ -6,8 +6,6 @@ date and disk state.
 Invariant: no node is distant until `__meta` records nodes, and a node without distant peers only replies.
 """
 
-from __future__ import annotations
-
 from corgi.base.cluster.gossip import Kind, Packet, Status
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.roster import Roster

@@ -13,8 +13,6 @@ heartbeats say so. Once all their receivers are idle too, it announces a pause w
 A failure under load is therefore detected within the suspicion time, and one in an idle cluster a pause later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_PAUSE_S, URGENT_HEARTBEAT_S

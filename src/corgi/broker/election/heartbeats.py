@@ -7,8 +7,6 @@ majority. It also carries the node's clock and date. Of the Paxos groups' entrie
 Invariant: a heartbeat describes the node at the moment it is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 from corgi.base.ids import GroupId, NodeId

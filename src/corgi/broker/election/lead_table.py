@@ -10,8 +10,6 @@ Versions start at a random number, so that those of an earlier process are never
 Invariant: after ``refresh``, the entry of every hosted group describes it (``forgotten``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.ids import GroupId, NodeId, Slot, ballot_node

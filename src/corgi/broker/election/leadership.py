@@ -11,8 +11,6 @@ Invariants, which ensure that a flapping node never receives a group:
 - If a handover does not help, the group stays for RETURN_RETRY_S, unless its placement or replica set changes.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.objects import Reach
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.roster import Roster

@@ -15,8 +15,6 @@ other endlessly. A leader that is not a neighbour gets heartbeats temporarily.
 Safety does not depend on this. A node that is silent but not yet suspected delays an answer by at most WAIT_S.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import override
 

@@ -1,7 +1,5 @@
 """Access rules in the form of Kafka's admin APIs: its numbers, filters and principal names."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Rule

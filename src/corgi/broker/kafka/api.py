@@ -5,8 +5,6 @@ coroutine (``broker/service/driver``), which returns the response. A CorgiError 
 handlers, and those of the hot paths, finish with ``call.answer`` or ``call.answer_bytes``, now or later.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Kafka's broker keys: their values in Corgi, and the translation of those that are cluster settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base.errors import CorgiError

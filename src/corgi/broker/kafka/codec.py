@@ -18,8 +18,6 @@ and a message has at most ELEMENTS_MAX elements and tags in total.
 The formats are from Kafka's protocol guide, KIP-482 and KIP-893.
 """
 
-from __future__ import annotations
-
 import struct
 import types
 from collections.abc import Callable

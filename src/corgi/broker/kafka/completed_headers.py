@@ -8,8 +8,6 @@ Decoding also finds malformed records, such as sarama's header without a name, w
 consumers at that offset. The batches of librdkafka, Java and franz-go need none of this, and are stored unread.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.batch import HEADER, check_batch
 from corgi.base.batches.batch_digests import stated_digest
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """The common part of AlterConfigs and IncrementalAlterConfigs: applying the changes, with a result per resource."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 It knows the node and its services, but no connection. All listeners of a node share one object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache

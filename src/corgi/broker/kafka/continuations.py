@@ -10,8 +10,6 @@ that none of its earlier batches is outstanding:
 3. The node introduces the producer at that sequence (``GroupState.apply_placeholder``) before it submits the batch.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header

@@ -5,8 +5,6 @@ and KafkaJS fetches it again at once, for as long as it is the last. So a respon
 a gap. The last batch must move the consumer on, and becomes a commit marker of no producer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from corgi.base.batches.batch import HEADER_BYTES, PREFIX_BYTES, parse_header, patched_prefix

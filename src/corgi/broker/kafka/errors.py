@@ -4,8 +4,6 @@ The code decides whether a client retries, refreshes its metadata, splits a batc
 code that causes the right reaction, not to the one with the most similar name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 

@@ -4,8 +4,6 @@ Most clients name all their partitions in every request, so the usual partition 
 A topic stays in its encoded form, the *key*: its id from version 13 on (KIP-516), and its name with a length before.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

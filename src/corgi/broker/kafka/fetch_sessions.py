@@ -10,8 +10,6 @@ the log, the requested values, the Paxos group's state or the session's stamp ch
 A session belongs to its connection, so no other user can name it, and it ends with the connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import attrgetter

@@ -3,8 +3,6 @@
 Such a record is a new message. The SDK removes a job's identity itself, and this does so for Kafka clients.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.dead_letters import codec_for_copy

@@ -4,8 +4,6 @@ They save the client a metadata request. A partition's leader is a tagged field 
 address is a tagged field of the response. Both are omitted if no partition has such an error.
 """
 
-from __future__ import annotations
-
 import struct
 
 from corgi.base.ids import GroupId, NodeId

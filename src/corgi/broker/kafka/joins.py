@@ -1,7 +1,5 @@
 """Partitions that join a transaction with their first batch, without AddPartitionsToTxn (KIP-890)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ afterwards.
 A session that began with OAUTHBEARER ends when its token does. The client renews it with the same requests (KIP-368).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

@@ -10,8 +10,6 @@ With one leader, a `send` is one request, which is repeated whole. That node pas
 like any replica, and reads through ``relayed_fetches``.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from corgi.base.ids import NodeId

@@ -4,8 +4,6 @@ Such a topic refuses a key outside its partition, which this client would never 
 either, so the node stores each record in its key's partition.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.dead_letters import codec_for_copy

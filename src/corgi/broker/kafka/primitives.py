@@ -4,8 +4,6 @@ Decoding is bounded: counts are checked against the remaining bytes before alloc
 ELEMENTS_MAX elements and tags in total.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -7,8 +7,6 @@ so these decisions affect latency and cost but not correctness.
 The two nodes may disagree, and a client may ignore them, so no node sends a consumer away twice in REDIRECT_APART_S.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Hashable
 

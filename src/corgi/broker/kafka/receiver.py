@@ -1,7 +1,5 @@
 """Kafka's framing: an int32 size, followed by that many bytes."""
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base.errors import CorgiError

@@ -6,8 +6,6 @@ A poll that is still waiting by then continues, and serves the next fetch if tha
 Invariant: a connection holds at most one answer for each Paxos group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A cache of encoded responses and response fragments, valid until the cluster's metadata changes."""
 
-from __future__ import annotations
-
 KEPT_BYTES_MAX = 16 * 1024 * 1024
 KEY_BYTES = 100  # the overhead of an entry
 

@@ -1,7 +1,5 @@
 """Helpers for requests that name several resources: one response, with the results in request order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
 

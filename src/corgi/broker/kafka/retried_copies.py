@@ -3,8 +3,6 @@
 Kafka's consumers have no dead letters, so a fetch has a batch without records in place of each (``empty_batches``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ Before the node closes a connection, it answers the requests that it has started
 It starts no further ones, so those can be repeated safely.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The common parts of ShareFetch and ShareAcknowledge: acknowledgement ranges, leader hints and error codes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from corgi.base.auth.access import Kind, Operation

@@ -1,7 +1,5 @@
 """The table of supported APIs, with one module for each."""
 
-from __future__ import annotations
-
 from corgi.broker.kafka.api import AnyApi
 from corgi.broker.kafka.apis import (
     add_offsets_to_txn,

@@ -5,8 +5,6 @@ The keys are listed in ``kafka.topic_keys``. DURABILITY, QUEUES and PARTITIONER 
 Invariant: the reported configuration of a topic is true.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum

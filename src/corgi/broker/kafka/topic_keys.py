@@ -6,8 +6,6 @@
 - A *refused* key asks for a behaviour that Corgi lacks. Only a value that holds anyway is accepted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum

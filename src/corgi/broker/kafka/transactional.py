@@ -7,8 +7,6 @@ A timeout ends a producer's epoch just as a successor does, but clients treat fe
 only timed out gets an error after which its client aborts and continues (the aim of KIP-588).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 

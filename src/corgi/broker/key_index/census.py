@@ -1,7 +1,5 @@
 """Counting unsettled messages per key, for queue listings and queue limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 lazy from numpy.typing import NDArray

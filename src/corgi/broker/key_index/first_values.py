@@ -6,8 +6,6 @@ before, and the write is fenced to that ballot. A refusal only means that the cl
 The check does not see messages that are still in flight, so two concurrent requests can both store theirs.
 """
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Operation
 from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import CorgiError

@@ -6,8 +6,6 @@ The runs may have holes between them, where a file was lost or history has not b
 Invariant: within a covered range, every stored message has exactly one posting.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ Messages in object storage are a special cost, so their postings are saved as so
 among them is filled only for a reader that wants it, and no other work waits for that (ADR 48).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

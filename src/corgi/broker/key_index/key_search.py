@@ -1,7 +1,5 @@
 """Reads the committed messages of one key from a partition, through its key index."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, parse_header

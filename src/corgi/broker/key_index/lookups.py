@@ -4,8 +4,6 @@ Each request is a task. One more task per partition compares new postings with t
 message costs one dictionary lookup however many requests wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from heapq import heapify, heappop, heappush

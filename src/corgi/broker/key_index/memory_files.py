@@ -1,7 +1,5 @@
 """The ``DerivedFiles`` port in memory, for nodes without a data folder and for the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.ports import Stored

@@ -1,7 +1,5 @@
 """The memtable: postings in offset order, collected in memory until they are sealed into a run."""
 
-from __future__ import annotations
-
 import sys
 from array import array
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Merging runs, so that a lookup reads a number of runs that grows only with the logarithm of the partition's size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

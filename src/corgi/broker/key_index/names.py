@@ -4,8 +4,6 @@ A name is the hash of the key. All messages without a key have the name KEYLESS.
 of the name are replaced with the message's priority, so each key has one queue per priority.
 """
 
-from __future__ import annotations
-
 from corgi.base.limits import PRIORITIES_MAX
 
 _PRIORITY_SHIFT = 16  # the low bits select a shard of the dispatcher's table, and the high bits must stay uniform

@@ -1,7 +1,5 @@
 """Reading the newest messages of many keys, for other services. Unlike ``lookups``, it uses no barrier."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

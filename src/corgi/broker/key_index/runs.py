@@ -10,8 +10,6 @@ leaves its node.
 Invariant: no posting is returned from a block whose checksum was not verified in that read.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left, bisect_right

@@ -5,8 +5,6 @@ another partitioner, with explicit partitions, and after the topic has grown. No
 so a read that must be right checks the index of every partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ not respond, it is reopened with all its runs after a pause. If its own code fai
 log. The node keeps running in each case.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable, Collection, Sequence

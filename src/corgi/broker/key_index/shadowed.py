@@ -3,8 +3,6 @@
 Only the partitions are asked in which a known partitioner would put the key: now, or before the table may have grown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

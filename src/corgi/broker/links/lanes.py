@@ -8,8 +8,6 @@ Invariant: the messages of one Paxos group leave a lane in their order. A follow
 has missed an Accept, so that index must not overtake the Accept.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -1,7 +1,5 @@
 """The flow control of the data link to one peer: its budget of bytes in flight, and the messages that wait for it."""
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.base.cluster.command import Buffer

@@ -12,8 +12,6 @@ The lanes are bounded by their senders: a leader by its windows of votes (``paxo
 up by its outstanding requests. A sender repeats a message only once ``is_answered`` says that it is not on the way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import Buffer

@@ -1,7 +1,5 @@
 """Reassembly of a large message that a slow link carries in parts, so that votes can pass between them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.base.errors import CorgiError

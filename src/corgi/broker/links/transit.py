@@ -9,8 +9,6 @@ only after these steps:
 Nothing is recorded for each message. Each step is a time, up to which all messages have taken it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

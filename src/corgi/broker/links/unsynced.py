@@ -1,7 +1,5 @@
 """How long this node's votes and promises have been waiting for its disk. Peers do not repeat a request meanwhile."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from corgi.base.ports import LogRecord, Wal

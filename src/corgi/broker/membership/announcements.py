@@ -7,8 +7,6 @@ incoming announcements.
 Invariant: an announcement affects the routing of commands and the copying of replicas, never the chosen values.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.cluster.replica_sets import ReplicaSet

@@ -7,8 +7,6 @@ Invariant: no move for equal counts increases the load above a ceiling, and no m
 above theirs. The three kinds of moves therefore cannot undo each other for ever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The reasons for a plan's steps as text, for ``corgi cluster plan``. They describe the nodes as they are now."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 

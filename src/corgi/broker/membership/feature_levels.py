@@ -16,8 +16,6 @@ that has never connected: step 2 already refuses that member if it runs an older
 Invariant: a level's record is proposed only when no member can go back to a release that does not support it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base import levels

@@ -7,8 +7,6 @@ continues from the figures that it last received.
 Invariants: no figure is written to a log. Nothing is sent while the figures do not change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

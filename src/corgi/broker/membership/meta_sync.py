@@ -7,8 +7,6 @@ know whom to ask.
 Invariant: the outcome of a command in group 0 is reported only after the catalog reflects that command.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

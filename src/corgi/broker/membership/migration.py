@@ -20,8 +20,6 @@ Adding a group:
 Invariant: a node does not vote, learn or answer for an absent group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

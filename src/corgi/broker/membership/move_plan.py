@@ -7,8 +7,6 @@ Invariants: a node copies one group at a time. No step leaves a group with fewer
 its goal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -7,8 +7,6 @@ while the members come only from the configuration, except for leaders.
 Invariant: a live replica is not removed while one that is meant to stay is unreachable.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ A node's name is the one recorded when it joined, else the one in the configurat
 Recorded names outlive their nodes, so that the certificate of a removed node stays refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.auth.node_names import default_name, is_invited_name

@@ -14,8 +14,6 @@ Durable groups and memory groups are balanced separately. Loads, moves and pairs
 Invariants: the same input gives the same placement on every node. Placing a result again does not change it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial

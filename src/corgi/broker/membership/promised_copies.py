@@ -15,8 +15,6 @@ has applied its epoch record, so an announcement of a higher ballot shows the ou
 Invariant: a node drops no copy because of an announcement whose ballot is at most the one that it has promised.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.base.errors import CorgiError

@@ -9,8 +9,6 @@ which change to make.
 Invariant: a set is replaced only by a node that knows it to be the group's latest (``base.cluster.replica_sets``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ How a node joins:
 Invariant: each change is computed from the records as they are when it is applied, despite concurrent requests.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from functools import partial

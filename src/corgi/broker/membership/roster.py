@@ -6,8 +6,6 @@ and all of them are updated from here.
 Invariant: nodes that join later do not change who decided a group's first slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The audit entries of the requests that change the cluster."""
 
-from __future__ import annotations
-
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.wire import node_messages as n
 

@@ -6,8 +6,6 @@
   which later ones could push out of the window for duplicates. Its connection is not read until it has an outcome.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable

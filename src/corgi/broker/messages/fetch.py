@@ -4,8 +4,6 @@ An offset beyond the applied end may be valid if this node lags. In that case a 
 starts, and only an offset beyond the confirmed end is out of range.
 """
 
-from __future__ import annotations
-
 from typing import Any, override
 
 from corgi.base.auth.access import Operation

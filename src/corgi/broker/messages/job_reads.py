@@ -7,8 +7,6 @@ again.
 Invariant: a node keeps at most FEEDS_MAX feeds, and none beyond its connection.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cache, partial

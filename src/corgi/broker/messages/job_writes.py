@@ -1,7 +1,5 @@
 """Validation of WriteJobState, a mirror's copy of job state. ``state.mirroring.copied_jobs`` applies it (ADR 45)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Protocol
 

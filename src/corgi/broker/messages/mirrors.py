@@ -5,8 +5,6 @@ partition's state is decided when the command is applied (``state.mirroring.mirr
 sizes and delays do not apply: the source has accepted the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import override
 

@@ -12,8 +12,6 @@ here; and per connection by the connection, which counts its unanswered requests
 with ``pause`` and ``resume``, if the session supports them. A group that is slow accepts far less (``backpressure``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 from typing import override

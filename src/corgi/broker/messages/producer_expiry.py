@@ -11,8 +11,6 @@ any node is down, and for a while afterwards, a group with an "available" topic 
 Invariant: this node has at most one such command per group in flight, and it expires a bounded number of producers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from itertools import islice
 from typing import override

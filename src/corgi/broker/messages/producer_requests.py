@@ -1,7 +1,5 @@
 """InitProducer requests. If a millisecond's ids are used up, the request is answered in the next millisecond."""
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base.ports import ClientSession

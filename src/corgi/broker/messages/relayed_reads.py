@@ -5,8 +5,6 @@ The relaying node has checked the client's permissions. The replica serves the r
 Invariant: each request gets one result for each partition, also if the replica does not answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, override
 

@@ -1,7 +1,5 @@
 """The permissions of subscriptions and of a mirror's requests."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Operation
 from corgi.base.ids import TopicId
 from corgi.broker.access.check import Check

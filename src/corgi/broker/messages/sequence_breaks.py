@@ -15,8 +15,6 @@ that does not host the partition knows neither the mark nor the state. It treats
 seen one of its batches stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.batches.batch import BatchHeader

@@ -4,8 +4,6 @@ Any node serves any partition that it has applied, whichever node leads the grou
 offset beyond the applied end before the subscription starts. Credit that arrives meanwhile is kept.
 """
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OFFSET_OUT_OF_RANGE, OK, UNSETTLED, CorgiError

@@ -7,8 +7,6 @@ concern. Every PATROL_S, with a heartbeat, all services are advanced for their r
 Invariant: no service has an earlier deadline than the one recorded here, unless it is ready (``forgotten``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

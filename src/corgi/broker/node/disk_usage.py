@@ -1,7 +1,5 @@
 """The topics that fill a node's disk, for its status. They are measured only when the disk is full, or soon will be."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """Peer messages about forwarded commands: the commands at the leader, and refusals and outcomes at their origin."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from corgi.base.cluster.command import peek_command, split_commands

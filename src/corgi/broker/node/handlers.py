@@ -1,7 +1,5 @@
 """The handlers of native requests, made from the methods that services declare (``access/declarations``)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The methods of services, each with the scope in which the node calls it (``service/scopes``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a node has set aside after unexpected exceptions, for its status and its metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from corgi.base.ids import GroupId

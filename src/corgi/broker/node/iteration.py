@@ -1,7 +1,5 @@
 """The end of an event loop iteration, at which a node does once what a batch of events has asked for."""
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.broker.backup.service import Backups

@@ -3,8 +3,6 @@
 Nothing deletes such a group automatically, because its workers may return for their backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -4,8 +4,6 @@ Each function returns the fullest instance of its limit. They run when the statu
 take one pass over the partitions, topics or consumer groups.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial

@@ -4,8 +4,6 @@ The status warns of each from 80 % on, the metrics report its use, and ``docs/re
 this table. A new such limit needs a row here, and a case in ``tests/broker/node/test_limit_table.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The events of a node's write-ahead log: records that are read at startup, written or synced, and a full disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from corgi.base import levels

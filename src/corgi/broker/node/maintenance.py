@@ -3,8 +3,6 @@
 Invariant: a segment is deleted only when no startup scan needs it and none of its values is live.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

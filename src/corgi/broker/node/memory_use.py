@@ -3,8 +3,6 @@
 The constants are approximations for 64-bit CPython. ``tests/state/test_memory_costs.py`` measures the real costs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

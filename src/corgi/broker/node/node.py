@@ -15,8 +15,6 @@ deadlines, and ``iteration`` the flush.
 imports this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

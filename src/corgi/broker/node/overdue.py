@@ -5,8 +5,6 @@ That is our bug, but it only costs CPU time, so it is logged and not fatal.
 Invariant: each such deadline is reported once, and only after an ``advance`` has had the chance to clear it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.ids import GroupId

@@ -4,8 +4,6 @@ The classes only build and hold their parts. A part is built after those that it
 direction are callbacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.ids import NodeId

@@ -1,7 +1,5 @@
 """The node's implementation of ``paxos.host.Host``: everything that a Paxos replica needs from its surroundings."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.cluster.stop_check import LAG_S_MAX
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot

@@ -1,7 +1,5 @@
 """Delivery of Paxos messages to this node's replicas. The counterpart of ``paxos_host``, which sends them."""
 
-from __future__ import annotations
-
 from corgi.base.ids import NodeId
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector

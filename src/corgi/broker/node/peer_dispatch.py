@@ -3,8 +3,6 @@
 A peer that sends an invalid message loses its connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.errors import CorgiError, check

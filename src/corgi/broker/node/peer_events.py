@@ -1,7 +1,5 @@
 """The events of a node's links to other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

@@ -3,8 +3,6 @@
 The answers are served without authentication, so they name only node ids and Paxos groups.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ A request that is refused as a whole gets an ErrorReply, and the connection stay
 loop iteration are delivered in that iteration: ``applied`` wakes the waiting readers, and ``agenda`` serves them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Construction and registration of a node's services. A new service is added here and nowhere else."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Protocol, override
 

@@ -4,8 +4,6 @@ It handles the usual case: a Paxos group that is hosted here, a disk with space,
 falls through to ``peer_dispatch``, which would do the same with a usual one.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.node.paxos_messages import SMALL_VALUE_BYTES

@@ -1,7 +1,5 @@
 """The reply to a Status request: the state of a node's groups and peers, and its counters."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

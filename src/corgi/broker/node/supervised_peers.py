@@ -1,7 +1,5 @@
 """Running a service's handlers for peer messages in that service's scope."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.ids import NodeId

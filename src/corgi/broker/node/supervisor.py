@@ -7,8 +7,6 @@ A failed request may have left a service half changed too. That service is disca
 ends, so that a client which repeats the request cannot keep it from working.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 

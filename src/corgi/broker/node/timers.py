@@ -1,7 +1,5 @@
 """The timers of a node: its next deadline, and the work that is due."""
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.broker.backup.service import Backups

@@ -4,8 +4,6 @@ Invariant: an object is reported as missing or damaged only if a read of it fail
 the group's. Only an operator's request declares it lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from itertools import islice

@@ -9,8 +9,6 @@ has run for ``object_hold_s``, and an orphan only if that is ORPHAN_HOLDS times 
 Invariant: an object is deleted only after a proof that this cluster owns it, and if no index refers to it or ever will.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -9,8 +9,6 @@ A renewal makes every earlier copy of the group's log stale:
 Invariant: the jobs that change the custody run one at a time.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.objects import Span, marker_of, record_of
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import CorgiError

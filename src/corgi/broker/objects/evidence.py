@@ -4,8 +4,6 @@ The evidence is the ownership record. Before there is one, it is an object that 
 without either relies on the other groups of its node, and on the markers of its replicas.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from enum import StrEnum

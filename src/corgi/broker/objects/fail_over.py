@@ -6,8 +6,6 @@ Invariant: a failover deletes no object and declares none lost. Those that the r
 store still returns them. The others are missing afterwards, so readers wait for them.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The objects that a Paxos group refers to, and those that a store lists for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.batches.objects import Listed, folder_of, is_intact

@@ -1,7 +1,5 @@
 """Coroutines that work on the object store, and the store's requests as awaitables."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster's record of where its objects are, which serves the nodes that have no ``object_store`` setting."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.ids import META, GroupId
 from corgi.broker.objects.reach import Probe

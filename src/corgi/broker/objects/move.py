@@ -7,8 +7,6 @@ Invariant: the group switches only if a listing of the target has every object t
 been verified there, and no other object has been committed since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

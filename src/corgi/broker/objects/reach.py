@@ -6,8 +6,6 @@ that a leader hands over only to a replica that has just succeeded.
 Invariant: a node never stores its marker in a location that lacks the evidence of its Paxos groups.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

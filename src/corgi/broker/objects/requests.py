@@ -1,7 +1,5 @@
 """The requests of ``corgi store``. Each concerns one Paxos group, and is served by its leader."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from functools import partial
 from itertools import islice

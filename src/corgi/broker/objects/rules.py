@@ -1,7 +1,5 @@
 """The audit entry of a change to the object store."""
 
-from __future__ import annotations
-
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.wire.store_messages import ChangeStore, StoreAction
 

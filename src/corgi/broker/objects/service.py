@@ -1,7 +1,5 @@
 """The service that looks after the object store: a probe for this node, and a steward for each group that it leads."""
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base.ids import GroupId, LeaderEpoch, Slot

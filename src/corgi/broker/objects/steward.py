@@ -8,8 +8,6 @@ A store is slow and may fail for a long time. So no command of the log waits for
 work when it is due, records a failure for the status, and tries again later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf

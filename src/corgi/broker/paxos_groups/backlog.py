@@ -9,8 +9,6 @@ A topic that publishes little is not the cause, and is still accepted.
 An outage starts no refusals, because nothing is measured while nothing completes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

@@ -6,8 +6,6 @@ share a command, so its cost is paid once, here and when every node applies it.
 Invariant: merging does not reorder. A command submitted after a batch is queued after it.
 """
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import encode_append, encode_data
 from corgi.base.ids import TopicId
 from corgi.base.limits import KIB

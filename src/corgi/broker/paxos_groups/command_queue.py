@@ -5,8 +5,6 @@ does not wait behind them. Order is kept within a partition, and for commands th
 records, markers and barriers. Messages may overtake barriers and background work.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from math import inf

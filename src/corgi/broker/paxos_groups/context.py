@@ -3,8 +3,6 @@
 Each part receives this context, and its other collaborators as constructor arguments. The context knows none of them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

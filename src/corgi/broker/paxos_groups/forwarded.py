@@ -5,8 +5,6 @@ knows whether it was. It drops a copy of a command that is queued, or in flight 
 would only be written to the log a second time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

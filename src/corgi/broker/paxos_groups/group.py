@@ -6,8 +6,6 @@ SERVING, and the old node through NON_VOTING and LEFT_OUT to ABSENT. Announcemen
 removed replica may never receive the slot that removes it.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from corgi.base import levels

@@ -1,7 +1,5 @@
 """The newest replica set of each Paxos group that this node has applied, or has heard of from a peer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.cluster.replica_sets import ReplicaSet

@@ -1,7 +1,5 @@
 """The Paxos groups that this node hosts, and the nodes that it shares them with."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.ids import Ballot, GroupId, NodeId

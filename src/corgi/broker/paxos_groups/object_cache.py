@@ -8,8 +8,6 @@ part. Downloads that hang have half as much again. A read fails with "record-los
 object lost.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Where the objects of this node's Paxos groups are, as the cache of objects needs to know it."""
 
-from __future__ import annotations
-
 from corgi.base.batches.objects import ObjectStore, name_of
 from corgi.base.ids import GroupId, Slot
 from corgi.broker.paxos_groups.object_downloads import Fault

@@ -1,7 +1,5 @@
 """One download of parts of an object, and the verification of what arrives (ADR 48)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from functools import partial

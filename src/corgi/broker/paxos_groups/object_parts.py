@@ -4,8 +4,6 @@ Readers ask for values by slot, so a part has a number of the same kind: the obj
 select the part. Such numbers are never stored or sent.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.batches.object_blocks import ObjectBlock

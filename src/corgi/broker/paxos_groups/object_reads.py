@@ -4,8 +4,6 @@ A reader pays for what it reads: one that seeks gets one block. One that continu
 reads, up to whole objects. The partitions that are being read share the memory for that equally.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from math import exp

@@ -7,8 +7,7 @@ A transfer that has timed out is repeated by its caller. With fixed limits, a st
 object again and again, and complete none in time. A late success therefore stretches the limits of further transfers.
 """
 
-from __future__ import annotations
-
+import builtins
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
@@ -144,7 +143,7 @@ class _TimedStore:
     def replace(self, name: str, old: bytes | None, new: bytes, done: Callable[[bool | CorgiError], None]) -> None:
         self._request(2 * REQUEST_S, lambda store, answer: store.replace(name, old, new, answer), done)
 
-    def list(self, folder: str, done: Callable[[list[Listed] | CorgiError], None]) -> None:
+    def list(self, folder: str, done: Callable[[builtins.list[Listed] | CorgiError], None]) -> None:
         self._request(LISTING_S, lambda store, answer: store.list(folder, answer), done)
 
     def delete(self, name: str, done: Callable[[CorgiError | None], None]) -> None:

@@ -14,8 +14,6 @@ How order survives a takeover:
 5. When the new leader's epoch record is applied, both are resubmitted in their original order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from operator import attrgetter

@@ -10,8 +10,6 @@ leader sends it the outcome. If the leader fails:
 Invariant: a command is applied once, however often and to whichever leader it is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from corgi.base.errors import UNSETTLED

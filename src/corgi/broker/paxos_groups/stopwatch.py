@@ -13,8 +13,6 @@ A leader that has not applied all earlier slots starts its stopwatch only when i
 Invariant: between two values, elapsed time never advances more than true time does.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from corgi.base.cluster.command import Buffer, value_crc

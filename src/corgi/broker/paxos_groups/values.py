@@ -7,8 +7,6 @@ Invariant: a value that fails its checksum is never returned and never forgotten
 been fetched from a peer and is on disk again. So does a value that a snapshot refers to but this node lacks.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, override

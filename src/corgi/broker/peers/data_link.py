@@ -14,8 +14,6 @@ Time counts only while heartbeats arrive and the peer is reading, so a pause of 
 link.
 """
 
-from __future__ import annotations
-
 from corgi.base.limits import KIB
 
 MOVING_BYTES = 256 * KIB  # flow control keeps a link usable that delivers this much within the patience

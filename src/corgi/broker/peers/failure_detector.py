@@ -13,8 +13,6 @@ this node's event loop is on time (``loop_lagged``). A peer that sends heartbeat
 unreachable too (``progress``). Repeated stalls of this node or of its peers make it more patient (``stalls``).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

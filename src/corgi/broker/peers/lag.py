@@ -13,8 +13,6 @@ After a start, or a loss of contact with all peers, no rate is sure until a pass
 The status, the probes, the stop checks and the choice of leaders all use this one figure.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -16,8 +16,6 @@ A burst can pass that floor before the refusal takes effect. The floor is then j
 refusal, and stays there until the node is no longer low.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 

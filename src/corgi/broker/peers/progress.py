@@ -13,8 +13,6 @@ Invariant: each effect needs evidence that a majority without the impaired node 
 depend on this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Slowness is relative. A node is slow only if a majority is much faster, so nothi
 The status also reports the absolute figures, which move no leadership.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

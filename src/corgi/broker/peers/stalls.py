@@ -5,8 +5,6 @@ or share a slow disk: the successor stalls too, and each takeover adds work. One
 only stalls that have occurred in REPEATS different seconds count.
 """
 
-from __future__ import annotations
-
 WINDOW_S = 15
 REPEATS = 3
 MARGIN_FACTOR = 3.0  # a round trip may meet a stall on each side

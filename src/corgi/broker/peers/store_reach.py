@@ -1,7 +1,5 @@
 """Which nodes can use the object store, according to their heartbeats (ADR 48). Safety does not depend on this."""
 
-from __future__ import annotations
-
 from corgi.base.batches.objects import Reach
 from corgi.base.ids import NodeId
 from corgi.base.ports import Clock

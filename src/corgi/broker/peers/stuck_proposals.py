@@ -1,7 +1,5 @@
 """Detection of a leader whose proposals are not chosen although no link, disk or peer explains the delay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base.ids import Ballot, GroupId, Slot

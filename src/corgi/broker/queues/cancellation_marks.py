@@ -9,8 +9,6 @@ A mark is a deduplication ID that is taken just before the cancellation. So it o
 without a write. A mark that no cancellation follows can only make the key wait until the lender's lease lapses.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from corgi.base.ids import Offset

@@ -4,8 +4,6 @@ This is in the leader's memory, like the reports of starts that it rests on. A n
 the isolation of a poison message, but the attempts that it has used are in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from corgi.base.ids import Offset

@@ -15,8 +15,6 @@ Retention cannot wait for a worker, so it skips to the settlement (``end_deleted
 Invariant: a job that is not reported as held never starts afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from enum import Flag, auto

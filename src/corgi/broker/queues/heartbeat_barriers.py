@@ -6,8 +6,6 @@ Invariant: a heartbeat is answered only by a barrier in its workers' ballot. The
 heartbeat arrived, or else the answer states its age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf

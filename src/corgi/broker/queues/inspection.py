@@ -1,7 +1,5 @@
 """Requests that list and describe queues."""
 
-from __future__ import annotations
-
 from functools import partial
 from hashlib import blake2b
 from typing import cast

@@ -4,8 +4,6 @@ Counting reads the replicated state, and a dispatcher only if there is one. It t
 nothing, and costs the same for any number of ready jobs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """``Leading``, the block of a coroutine that works on a partition which this node dispatches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType

@@ -6,8 +6,6 @@ state fails, it is ended as if leadership had moved: workers attach again and re
 Invariant: nothing remains of a partition once this node has learned that it no longer leads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import override

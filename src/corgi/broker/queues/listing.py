@@ -1,7 +1,5 @@
 """Listing the queues of a partition that have unsettled messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reading records by offset, one batch per step, from memory or from disk."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 

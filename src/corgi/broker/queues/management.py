@@ -4,8 +4,6 @@ They read the settled set and the timer table, never the key index, so their cos
 work before the group has had a worker. A purge or a control then creates its settled set, at the log start.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from itertools import islice
 

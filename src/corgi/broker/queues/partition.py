@@ -9,8 +9,6 @@ All of this is derived state. A new leader rebuilds it from the log, and from wh
 because an absent worker may still be running a message.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial

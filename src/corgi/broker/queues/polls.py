@@ -8,8 +8,6 @@ messages if their leases were stored.
 Invariant: a message is sent only after its lease is in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush

@@ -5,8 +5,6 @@ partition gets a share in proportion to its backlog, counted up to a second's wo
 to the limit wherever the messages are. Until the first answer, and while a group does not answer, all shares are equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import msgspec

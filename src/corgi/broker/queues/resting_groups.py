@@ -14,8 +14,6 @@ Invariant: a dispatcher is removed only while nothing depends on it. A request t
 withhold messages in it, or ask for it again afterwards.
 """
 
-from __future__ import annotations
-
 from corgi.base.limits import KIB, MIB
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.core.state.queues.settlement_records import SettledKey

@@ -10,8 +10,6 @@ Invariant: a message is reported as started or returned only on its worker's wor
 holds is reported as unconfirmed, and may still start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, KeysView
 from typing import NamedTuple, cast, override
 

@@ -1,7 +1,5 @@
 """The permissions and audit entries of the requests about queues and their jobs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Operation

@@ -11,8 +11,6 @@ messages in flight:
 Invariant: for each queue and consumer group, at most one live worker has messages in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from math import ceil, inf

@@ -10,8 +10,6 @@ remains. That covers a deploy, a rollback and a withdrawn canary, and a restarte
 Invariant: a leader runs at most one takeover of a queue at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf

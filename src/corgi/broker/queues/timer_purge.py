@@ -1,7 +1,5 @@
 """Cancelling the timers of a topic in one Paxos group, for a purge."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

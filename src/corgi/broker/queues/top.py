@@ -7,8 +7,6 @@ cover the last five to ten seconds.
 Invariant: nothing is kept per queue, and the cost of a check hardly grows with the message rate.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from heapq import nlargest

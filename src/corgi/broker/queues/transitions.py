@@ -4,8 +4,6 @@ A session lease is in the leader's memory, and its attempt is counted when it fa
 its attempt is counted when it is granted. Share locks, SQS visibility timeouts and HTTP leases are timed leases.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Workers: the consumers of a partition that speak the native protocol. Each is a job of the delivery schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 

@@ -7,8 +7,6 @@ Nothing is fetched while the disk is full: the last segment is needed to learn t
 Invariant: a group counts as lacking while any of its missing values has not been requested.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -21,8 +21,6 @@ every recovery leaves votes in its fresh ballot on a majority of the other nodes
 above those on a disk, no later disk of that node has voted, and the node need not wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 Invariant: fields are only ever added.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.base.ids import Ballot, GroupId, Slot

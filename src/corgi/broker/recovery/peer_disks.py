@@ -6,8 +6,6 @@ its log was durable. The incarnation and that position are logged, the position 
 Invariant: nothing is remembered about a disk that has been replaced.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import Ballot, NodeId, Slot
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.recovery.node_records import NodeRecord, log_record

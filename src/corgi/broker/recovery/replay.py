@@ -7,8 +7,6 @@ group.
 Invariant: slots are applied in order, each exactly once.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.cluster.command import Buffer

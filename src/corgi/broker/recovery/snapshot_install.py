@@ -12,8 +12,6 @@ or immediately if a reader needs them.
 Invariant: the prefix moves to a snapshot's slot only after that snapshot is durable on this node.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -10,8 +10,6 @@ Its acceptor and its log are intact, so it still votes and learns. A command is 
 Invariant: a stopped group runs again only with a state that has replaced the one in which the exception was raised.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

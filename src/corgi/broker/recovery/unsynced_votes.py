@@ -15,8 +15,6 @@ anything it has applied:
 Invariant: whether a doubt has ended is recorded in the log after its cause or, for a power loss, in the data folder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 

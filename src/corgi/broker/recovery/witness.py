@@ -5,8 +5,6 @@
 Invariant: the ballot reported to a recovering peer was won after that peer's doubt began.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.broker.paxos_groups.context import NodeContext
 from corgi.broker.paxos_groups.local_groups import LocalGroups

@@ -5,8 +5,6 @@ part of the value, so all replicas store the same one. As in Kafka, only the bat
 to use the batch's maximum timestamp for each record. The size stays the same.
 """
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import (
     COMMAND_HEADER,
     COMMAND_HEADER_BYTES,

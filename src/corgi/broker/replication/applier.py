@@ -1,7 +1,5 @@
 """Application of chosen values to a group's state machine, and delivery of the outcomes to their waiters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -13,8 +13,6 @@ set.
 Invariant: the values of a group are applied in slot order, each exactly once.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container
 

@@ -7,8 +7,6 @@ A node never forwards a fenced command (``service.fence``), but that alone does 
 3. A third leader finds the vote, and must propose it in slot 9.
 """
 
-from __future__ import annotations
-
 from corgi.base import levels
 from corgi.base.cluster.command import FENCE, FLAG_FENCED, Buffer
 from corgi.base.ids import Ballot

@@ -7,8 +7,6 @@ know only the rules from SERVED on. So a group that is new, restored, emptied or
 Invariant: this node sends a Paxos group only elections, barriers and levels until it knows that the group has risen.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple

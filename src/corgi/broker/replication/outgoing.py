@@ -7,8 +7,6 @@ A large command waits until the replicas, or the link to the leader, have capaci
 meanwhile. The groups share that capacity round-robin.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -11,8 +11,6 @@ This needs a leader that answers directly. In every other case, also in a group 
 becomes a BARRIER command. That is always correct, and starts a takeover like any command.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial

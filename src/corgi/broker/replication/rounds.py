@@ -11,8 +11,6 @@ Each group keeps its own ballots and slots, so to Paxos this is only a slower li
 Invariant: the Accepts to one peer leave in their order, and before any later message from ``send``.
 """
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.base.limits import ROUND_BYTES_MAX, SMALL_ACCEPT_BYTES

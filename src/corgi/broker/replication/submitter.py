@@ -12,8 +12,6 @@ repeats by their counters. So a change of leader delays a command, but neither f
 fenced to its leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

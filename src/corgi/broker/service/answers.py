@@ -7,8 +7,6 @@ the query arrived, whichever node leads by then. Queries in the same event loop 
 Invariant: a query changes nothing, and is answered only from a group that was hosted here throughout.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

@@ -5,8 +5,6 @@ arrived. The barriers of a client are cancelled when it disconnects. Memory grou
 they are empty and may be stalled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import override
 

@@ -1,7 +1,5 @@
 """Caches of batches from which consumers take a few records at a time."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence

@@ -6,8 +6,6 @@ cached. Until it arrives, the result is the chunk's first offset, so a caller th
 Invariant: one read runs at a time, at up to READ_BYTES_PER_S, and the cache holds at most CACHE_BYTES.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict
 from functools import partial

@@ -3,8 +3,6 @@
 The wire protocol checks fixed ranges. Sessions without it (embedded nodes, the simulator) rely on the checks here.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 

@@ -7,8 +7,6 @@ that it visits.
 Invariant: a watch returns a group at least once after each change that the node has reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 

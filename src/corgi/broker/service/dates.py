@@ -1,7 +1,5 @@
 """The refusal of requests that depend on the date, while a node does not know it."""
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 
 

@@ -10,8 +10,6 @@ That is split into one timer for each message. All of this is one command, which
 placeholder that stands for the whole batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter

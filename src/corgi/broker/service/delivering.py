@@ -1,7 +1,5 @@
 """The service that passes applied batches to ``delivery``, for subscriptions and for fetches that wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import override
 

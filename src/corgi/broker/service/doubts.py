@@ -1,7 +1,5 @@
 """Errors of requests that have already written something, and so must not report a refusal (ADR 81)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

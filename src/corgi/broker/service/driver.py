@@ -16,8 +16,6 @@ A ``finally`` block must not wait, and changes only memory: it also runs when a 
 Invariant: no code in a block runs after a wait during which the block's condition has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -7,8 +7,6 @@ its results topic (``job_results.ending_key``), which the command that ends it s
 Invariant: a job ends without a notice only if the topic for it is missing or refuses it, or the disks are full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A cache with expiry for facts about Paxos groups hosted elsewhere, whose changes this node does not see."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -12,8 +12,6 @@ A service whose memory belongs to a known ballot passes that ballot, because its
 A barrier changes nothing, so it is fenced only if it is given a ballot. It then confirms that the ballot still leads.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from corgi.base.ids import Ballot

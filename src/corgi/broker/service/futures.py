@@ -3,8 +3,6 @@
 Unlike those of asyncio, its callbacks run at once, so a coroutine continues exactly where a callback would have run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, cast
 

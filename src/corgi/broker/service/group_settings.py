@@ -3,8 +3,6 @@
 Values are stored as text. Every stored value has passed ``check_setting``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

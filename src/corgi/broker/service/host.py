@@ -5,8 +5,6 @@ itself: the node tells it what was applied, and who leads. Time, timers and peer
 same service runs on the network, in the simulator and in a unit test, and cannot depend on a node's internals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Reading stored and delayed jobs in a coroutine. Read them in the order of their offsets."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ This only saves a mirror from repeating its wait, so it is not replicated: the m
 Invariant: a mirror keeps no message that was stored more than KEEP_MS ago, and none beyond its connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base.ids import GroupId, TopicId

@@ -1,7 +1,5 @@
 """A limit on the number of coroutines that are inside a block."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 

@@ -3,8 +3,6 @@
 Most producers show only the text of the error code, so the status names the cause. The record is only in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ ids begin CLOCK_SKEW_MS_MAX after the date of its start. Those of its previous s
 begin that long after the log times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.base.limits import CLOCK_SKEW_MS_MAX

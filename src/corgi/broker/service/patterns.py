@@ -4,8 +4,6 @@ They are compiled with RE2, whose time is at most proportional to the size of th
 the name.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The interface through which a part of a node registers for messages from other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 

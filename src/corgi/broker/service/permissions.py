@@ -1,7 +1,5 @@
 """Permission checks that need stored state, or apply without authentication. All others are declared."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, SYSTEM_TOPIC_NAMES, TRANSACTIONS, TopicId

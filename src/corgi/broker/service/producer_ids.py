@@ -11,8 +11,6 @@ While the wall clock is behind, log times do not advance, and every restart woul
 adds its own offset, derived from the boot counter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from zlib import crc32
 

@@ -3,8 +3,6 @@
 Nothing waits for the record. A name never delays a message, and a message is valid even if its producer's name is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.base.ids import EVENTS, GroupId

@@ -15,8 +15,6 @@ During a leader change:
 Invariant: ``done`` is called exactly once, by the deadline, unless the requesting client has disconnected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Answering a native request with the result of a coroutine."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 

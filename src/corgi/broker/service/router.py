@@ -5,8 +5,6 @@ before group 0 lists it here, or the other way round. A partition that may still
 clients retry. "unknown-topic" is only for ids that were deleted or can never have existed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol, override

@@ -10,8 +10,6 @@ stop the node. So does any exception from consensus, even if a service called it
 Invariant: a scope's state is discarded at every failure, and the scope restarts once per backoff.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

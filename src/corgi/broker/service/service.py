@@ -1,7 +1,5 @@
 """``Service``, the base class through which a node passes requests, events and time to its services."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from corgi.base.ports import ClientSession

@@ -1,7 +1,5 @@
 """Operations that concurrent callers share, so that each runs once at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Hashable
 from functools import partial
 from typing import Any

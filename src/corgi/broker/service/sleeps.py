@@ -1,7 +1,5 @@
 """Timers for coroutines (``driver``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import NamedTuple, override

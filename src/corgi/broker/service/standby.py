@@ -5,8 +5,6 @@ primary may have any consumer group until a mirror has listed them. A consumer g
 this cluster is never among them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from functools import lru_cache

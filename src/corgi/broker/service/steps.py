@@ -6,8 +6,6 @@ is queued, and later iterations advance the queued jobs in round-robin order. A 
 Invariant: an iteration runs at most STEPS_PER_TURN steps at its end, and as many before that, regardless of load.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Background tasks: generators that run in the delivery schedule, a bounded amount in each event loop iteration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 
 from corgi.base.cluster.command import Buffer

@@ -1,7 +1,5 @@
 """Reading the messages of pending timers from a Paxos group's `__delay`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.cluster.command import Buffer

@@ -7,8 +7,6 @@ The limit is checked when a request arrives, and never when a command is applied
 nothing that the cluster has accepted can be refused later. In return, a topic exceeds its limit by what was in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from math import inf

@@ -3,8 +3,6 @@
 A batch is decoded at most once, and not at all for a plain topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from math import inf
 

@@ -1,7 +1,5 @@
 """The waiting jobs of a partition: those that are postponed and not due yet. They are no backlog, and have no age."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The waits that all coroutines share: commands, barriers and steps. Each starts when it is called."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from functools import partial
 from itertools import takewhile

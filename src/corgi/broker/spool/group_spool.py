@@ -7,8 +7,6 @@ duplicates (``state.partitions.spooled``).
 Invariant: a request is answered only when it is durable. A file is deleted only when all its batches have an outcome.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

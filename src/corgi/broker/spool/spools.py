@@ -6,8 +6,6 @@ group's state, so it also works on a node that does not host the group.
 Invariant: after a batch is rejected temporarily, no later batch of its partition is accepted from the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import groupby
 from typing import override

@@ -3,8 +3,6 @@
 A peer that is far behind is offered a snapshot if that is cheaper to send and apply than the individual values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import Buffer

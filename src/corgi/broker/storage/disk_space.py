@@ -23,8 +23,6 @@ this module.
 Invariant: everything that a node accepts while its disk is full fits in its existing segments.
 """
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.paxos_groups.context import NodeContext

@@ -5,8 +5,6 @@ votes survives, the highest vote of all members is the chosen value. If none sur
 chosen, and no node can tell the two cases apart.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import Ballot
 
 

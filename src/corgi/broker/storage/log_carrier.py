@@ -14,8 +14,6 @@ other replicas are working, and their snapshot soon replaces the stopped state. 
 Invariant: the snapshot is renamed only when a scan from its new first segment finds all that the old one found.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 
 from corgi.base.cluster.command import Buffer

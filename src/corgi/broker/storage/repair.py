@@ -22,8 +22,6 @@ Invariant: a vote is accepted only if it matches the slot's checksum, or the bal
 header. Anything else is a guess (``storage.guesses``), which the operator must allow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -7,8 +7,6 @@ interval counts bytes.
 Invariant: ``due`` returns no group while the estimate is within the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.ids import GroupId

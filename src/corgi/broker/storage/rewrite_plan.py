@@ -6,8 +6,6 @@ If more is dead in the current segment, the log first continues in the spare, so
 Invariant: a rewritten segment promises no further gain until something in it dies, so rewriting ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from corgi.base.ports import Wal

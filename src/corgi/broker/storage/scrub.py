@@ -8,8 +8,6 @@ Invariant: the average read rate stays within ``scrub_bytes_s``. Scrubbing pause
 waiting for peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import Buffer

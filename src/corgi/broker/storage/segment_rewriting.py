@@ -11,8 +11,6 @@ Invariant: one segment is rewritten at a time, within ``rewrite_bytes_per_s`` an
 IN_FLIGHT_VALUES in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.base.cluster.command import Buffer

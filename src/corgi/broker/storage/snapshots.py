@@ -15,8 +15,6 @@ segments are written again.
 Invariant: a scan from a durable snapshot's first segment finds every vote above the snapshot's slot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 

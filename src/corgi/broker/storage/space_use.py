@@ -8,8 +8,6 @@ A part of a two-phase transaction does not show whether the transaction settles 
 and the node that receives any other transaction refuses it before it writes anything.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from corgi.base.batches.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, parse_header

@@ -3,8 +3,6 @@
 No wall clock affects it. Below ``levels.ELAPSED_TIME``, log time takes its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base import levels

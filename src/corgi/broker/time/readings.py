@@ -6,8 +6,6 @@ origin of a steady clock is constant. A peer's origin is known only as a range, 
 Invariant: if a majority of the members' clocks is right, ``bounds`` contains the origin of a right clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

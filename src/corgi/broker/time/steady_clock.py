@@ -9,8 +9,6 @@ A forward step of more than CLOCK_STEP_MS therefore counts only after it has las
 before. A backward step counts at once, and can be undone at once.
 """
 
-from __future__ import annotations
-
 from corgi.base.limits import CLOCK_STEP_MS
 
 

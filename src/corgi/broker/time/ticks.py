@@ -6,8 +6,6 @@ log is left, so the interval between ticks limits how much a restart adds to a d
 A tick also frees expired deduplication IDs when no publishes do that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

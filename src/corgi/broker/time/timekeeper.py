@@ -10,8 +10,6 @@ Clocks and dates are represented by their origins, as in ``readings``.
 Invariant: while a majority of the members' clocks is right, the date is either right or unknown.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.base.ids import GroupId, NodeId

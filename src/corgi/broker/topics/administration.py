@@ -7,8 +7,6 @@ caller gets its reply when the change has reached the topic's partitions in all 
 Invariant: a request is answered at the latest shortly after its timeout.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial

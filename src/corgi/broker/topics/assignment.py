@@ -8,8 +8,6 @@ The criteria, in order of priority:
 4. The order of the candidates.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Sequence

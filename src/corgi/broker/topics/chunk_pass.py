@@ -4,8 +4,6 @@ Partitions share values, so a pass copies several runs together, and reads each 
 I/O. It yields None to end a step, or a list of slots, to which it is sent their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from typing import NamedTuple
 

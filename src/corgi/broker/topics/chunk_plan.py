@@ -10,8 +10,6 @@ A run of tiny batches is due at once, if it is closed or the partition is quiet.
 ``chunking_after_s``, so that bursts of traffic, and messages that are deleted soon, are not copied.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.batches.chunks import SPAN_MAX

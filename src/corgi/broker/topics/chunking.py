@@ -11,8 +11,6 @@ Every chunk crosses the links again, so a chunk that was slow to replicate is fo
 Invariant: one pass runs at a time, with one read or command outstanding, and with at most PASS_CHUNKS chunks in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple, override
 

@@ -19,8 +19,6 @@ Invariant: one pass runs at a time, with one command in flight. It reads at most
 processes at most STEP_BYTES per event loop iteration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import override

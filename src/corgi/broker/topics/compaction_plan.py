@@ -1,7 +1,5 @@
 """When a partition needs a pass of compaction, and how far that goes. ``compaction`` runs the pass."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base import levels

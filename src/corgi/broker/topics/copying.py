@@ -1,7 +1,5 @@
 """Running the copy of batches into chunks (``chunk_pass``) in a coroutine."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from corgi.base.cluster.command import Buffer

@@ -4,8 +4,6 @@ The end offsets are queried first, and an offset past the end is refused. An off
 without effect. The reply has the log start after the command was applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Setting and removing the filters of consumer groups, which are labels of their topics (``base/topics/filters``)."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.ports import ClientSession

@@ -6,8 +6,6 @@ would no longer have a key in partitions with the same number.
 A message that arrives between this check and the change is still found by key (``key_index/scattered``).
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.limits import GROUPS_MAX

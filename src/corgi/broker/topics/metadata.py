@@ -6,8 +6,6 @@ deleted; a client that needs certainty sets ``confirm``. Changes of nodes and re
 `__meta`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from functools import partial
 from typing import override

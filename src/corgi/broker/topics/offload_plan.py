@@ -4,8 +4,6 @@ Batches are *due* once they exceed the topic's local retention. A full object of
 for a while, so that a slow partition does not fill the store with tiny objects.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.batches.chunks import SPAN_MAX

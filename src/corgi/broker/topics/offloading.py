@@ -8,8 +8,6 @@ Invariants: a Paxos group has one upload at a time. An object is committed only 
 that it is in the cluster's own store (ADR 48).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import override

@@ -7,8 +7,6 @@ refused anyway.
 A lookup by time reads records, so only a replica answers it, like a fetch. It is linearizable too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Waiting until a committed change of a topic has reached its partitions in all Paxos groups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

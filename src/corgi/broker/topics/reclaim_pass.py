@@ -14,8 +14,6 @@ The marker of an aborted transaction stays until the log start passes it. Kafka 
 aborted range ends; without it they would skip the producer's later messages too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ Invariant: one pass runs at a time, with one read or command outstanding. It rea
 ``compaction_bytes_per_s``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator
 from functools import partial

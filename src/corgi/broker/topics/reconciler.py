@@ -7,8 +7,6 @@ command that is older than what it has.
 Invariant: at most one command per topic and Paxos group is in flight, and work per event loop iteration is bounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

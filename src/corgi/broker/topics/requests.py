@@ -1,7 +1,5 @@
 """The CreateTopic, AlterTopic and DeleteTopic handlers. They check ranges and call ``administration``."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 from corgi.base.limits import PARTITIONS_MAX

@@ -20,8 +20,6 @@ A partition with nothing to delete is *quiet*. It is not checked again until it 
 Invariant: this node has one such command in flight per group at most, and a step checks a bounded number of partitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf

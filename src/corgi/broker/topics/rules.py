@@ -1,7 +1,5 @@
 """The permissions, filters and audit entries of the requests about topics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

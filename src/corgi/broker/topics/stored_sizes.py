@@ -4,8 +4,6 @@ Their sum is the size that Kafka's DescribeLogDirs reports. A replica answers af
 that is recovering from an empty disk, never reports a size that is too small.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from corgi.base.auth.access import Operation

@@ -14,8 +14,6 @@ Invariant: a step reads about STEP_BYTES, and a search ends by its deadline. Wha
 (``state.partitions.time_bounds``), so a retry continues from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple, override
 

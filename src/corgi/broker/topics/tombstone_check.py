@@ -4,8 +4,6 @@ A tombstone must stay while another partition holds its key, or a read by key wo
 (ADR 102). The keys are checked in portions, so only those that must stay take memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import override
 

@@ -1,7 +1,5 @@
 """Assembly of the traces of some messages of one partition, from the messages, the history and the current state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Message filters for trace searches."""
 
-from __future__ import annotations
-
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.cluster.command import Buffer
 from corgi.base.records import may_hold

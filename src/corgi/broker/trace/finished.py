@@ -6,8 +6,6 @@ candidate for every state, and the client decides from its trace.
 Invariant: a request examines at most WINDOWS_MAX windows of offsets, and yields after each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from msgspec.structs import replace

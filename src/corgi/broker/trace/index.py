@@ -10,8 +10,6 @@ record is a candidate for every offset of the partition.
 Invariant: a lookup returns every record of the segment that changes anything for the offset. It may return others too.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence

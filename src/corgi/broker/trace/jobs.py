@@ -4,8 +4,6 @@ A job yields None to end a step, a list of slots, to which it is sent their valu
 The log may change at every yield, so a job keeps offsets across it, never index positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple

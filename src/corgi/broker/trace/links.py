@@ -1,7 +1,5 @@
 """Links between messages: a consumer stores its results in the same command as the checkpoint of their input."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The outcome of each message that a history record settled: results, a dead letter, or a copy for a retry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from corgi.base.batches.compiled_codec import DecodedRecord

@@ -3,8 +3,6 @@
 It follows from the command that stored the batch. When the batch moves into a chunk, the chunk's directory keeps it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The permission to search, and the filters of the replies about traces."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Operation

@@ -1,7 +1,5 @@
 """Searches for the last messages of a partition that match a key, a header and a time range."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ their history records, and ``assembly`` turns those into events. The index is de
 from the log where it is missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, override
 

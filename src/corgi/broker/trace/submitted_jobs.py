@@ -1,7 +1,5 @@
 """What the log says about submitted jobs: where a delayed one is stored, and how one without a result has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

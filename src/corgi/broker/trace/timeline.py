@@ -8,8 +8,6 @@ Invariant: an event states only what a record, or the current state, proves. In 
 - Where the history is incomplete, the first record that covers a message need not be the one that settled it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

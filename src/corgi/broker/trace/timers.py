@@ -4,8 +4,6 @@ They are read from `__delay`, where a timer is one record, and its end is a tomb
 removes both some time after the end. The parts of a split timer share its record, and each has its own tombstone.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.batches.compiled_codec import DecodedRecord

@@ -1,7 +1,5 @@
 """The attempts of one request to read and change a transaction record that this node may know only in a stale form."""
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost

@@ -12,8 +12,6 @@ Invariant: a marker is proposed only after its decision, or when all parts of a 
 becomes done, or open again, only after its markers are applied.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -7,8 +7,6 @@ a repeated request gets the same answer. A timeout begins the next epoch too, an
 Invariant: at most one transaction is decided here for each producer ID and epoch.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.broker.service.host import ServiceHost

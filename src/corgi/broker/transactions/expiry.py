@@ -6,8 +6,6 @@ for each transaction. So that the table never refuses one, the oldest are forgot
 Invariant: only a record that is done is deleted, and only at the version that was examined.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from corgi.base.ids import GroupId

@@ -12,8 +12,6 @@ a name lists the groups after its record is written. Whichever comes second sees
 Invariant: once a producer's initialisation is acknowledged, no Paxos group accepts a write from an older epoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

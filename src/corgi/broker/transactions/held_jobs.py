@@ -4,8 +4,6 @@ The leader of a partition knows a transaction only by its producer ID, and anoth
 reports both as far as it knows them, and the client joins them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import islice

@@ -15,8 +15,6 @@ For example:
 Invariant: while a record says staged, a group that closed the transaction under the record's epoch has committed it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import Protocol
 

@@ -8,8 +8,6 @@ commit or rollback can be retried.
 Invariant: a prepared message is appended at most once, and only by a commit.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from itertools import islice

@@ -4,8 +4,6 @@ From feature level 7, a key ends with the topic and the partition, so that an id
 message keeps the key without them, which all partitions of its Paxos group share.
 """
 
-from __future__ import annotations
-
 import struct
 
 from corgi.core.state.atomic.transaction_records import PREPARED

@@ -1,7 +1,5 @@
 """Queries about transactions and prepared messages, answered by a Paxos group's leader from its applied state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

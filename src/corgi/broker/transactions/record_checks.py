@@ -1,7 +1,5 @@
 """Comparisons of a request with the record of its transactional name."""
 
-from __future__ import annotations
-
 from corgi.base.errors import Code, CorgiError
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.wire import transaction_messages as t

@@ -1,7 +1,5 @@
 """The record of a transactional name: its format, and the phases of the name's latest transaction."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

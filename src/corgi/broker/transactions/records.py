@@ -5,8 +5,6 @@ Either may be stale. That is harmless, because a write names the version that it
 Invariant: after ``confirm``, and after a write that succeeded or lost to another, reads are at least that recent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from zlib import crc32
 

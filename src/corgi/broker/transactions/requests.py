@@ -1,7 +1,5 @@
 """The service that routes requests, applied records and timers to the transaction components."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Sequence
 from operator import attrgetter
 from typing import override

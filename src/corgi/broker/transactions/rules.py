@@ -1,7 +1,5 @@
 """The permissions and filters of the requests about transactions and prepared messages."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.auth.access import Kind, Operation

@@ -7,8 +7,6 @@ failure of a coordinator. The reply always follows the final record, so a reques
 Invariant: parts are sent only for the transaction that follows the last ended one, according to this node's record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ the record says which that is, so any node can serve them. A write names the rec
 on the record alone is sent only after a barrier. ``epochs`` protects newer Kafka clients from delayed requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from contextlib import nullcontext
 

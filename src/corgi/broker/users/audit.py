@@ -1,7 +1,5 @@
 """The records of `__audit`: one JSON object per administrative change. ``access.entries`` describes their fields."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 

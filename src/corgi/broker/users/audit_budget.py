@@ -4,8 +4,6 @@ An application may cancel a timer for each order, and a retry of dead letters re
 own. Unlimited entries would displace all others from the audit log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from corgi.broker.access.entries import Entry

@@ -4,8 +4,6 @@ A change is reported once every connected node enforces it, so a new token works
 not confirm within SPREAD_S is not waited for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from math import ceil, inf

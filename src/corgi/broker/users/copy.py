@@ -10,8 +10,6 @@ other copy may lack a user, a token or a rule, so the node must not refuse anybo
 Invariant: the copy never goes back to an earlier version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 

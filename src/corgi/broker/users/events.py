@@ -4,8 +4,6 @@ The offsets of that topic count the commits of all users, so a reply has none. I
 continues over other users' records until the reply is full, so the number of replies does not count them either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.base.auth import cursors

@@ -4,8 +4,6 @@ Services see the guard as their client. A connection has one if its listener aud
 it logs in. Other connections reach the services directly, and pay nothing for any of this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 

@@ -3,8 +3,6 @@
 A failure is reported after a delay, and ends the connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.auth.access import ANONYMOUS

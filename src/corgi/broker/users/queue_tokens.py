@@ -4,8 +4,6 @@ Such a token may attach a reader to its queue, and settle that queue's messages.
 connection, so its offsets are checked against the key index, not against the connection's leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import override
 

@@ -4,8 +4,6 @@ The leader of Paxos group 0 keeps the claims in its memory. They only prevent a 
 nothing, so losing them to a change of leader or a full table costs at most a sign-in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

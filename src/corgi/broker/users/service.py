@@ -5,8 +5,6 @@ so a ``login`` and the ``guard`` of a connection ask no other node, and keep wor
 that a change must reach every copy before it is in force everywhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import override

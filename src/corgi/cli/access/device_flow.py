@@ -1,7 +1,5 @@
 """The device authorization grant (RFC 8628) of a public client, and the revocation of its tokens (RFC 7009)."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

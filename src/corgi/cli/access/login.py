@@ -1,7 +1,5 @@
 """``corgi login`` and ``corgi logout``: a person's login through an identity provider."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import asdict, replace
 

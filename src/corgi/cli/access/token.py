@@ -1,7 +1,5 @@
 """``corgi token``: create, list and revoke login tokens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """``corgi user``: users, their permissions and quotas, and the audit log."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

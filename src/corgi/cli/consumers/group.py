@@ -1,7 +1,5 @@
 """``corgi group``: list, describe, reset and delete consumer groups."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from cyclopts import App, Parameter

@@ -1,7 +1,5 @@
 """``corgi group filter``: set, show and remove the filters of a consumer group."""
 
-from __future__ import annotations
-
 import json
 
 from cyclopts import App

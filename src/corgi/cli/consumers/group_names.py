@@ -4,8 +4,6 @@ Listings and limits accept a group that the cluster does not know, because it ma
 silently show the whole topic as its backlog.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 lazy import difflib

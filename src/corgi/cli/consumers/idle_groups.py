@@ -1,7 +1,5 @@
 """``corgi group delete --idle-for``: delete the consumer groups that are no longer used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 lazy import asyncio
 

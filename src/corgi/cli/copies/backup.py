@@ -1,7 +1,5 @@
 """``corgi backup``: take, list, verify, prune and restore backups."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

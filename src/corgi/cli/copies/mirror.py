@@ -1,7 +1,5 @@
 """``corgi mirror``: copy topics from Kafka or another Corgi cluster, show the lag, and promote the copies."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The output of ``corgi mirror run --dry-run``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

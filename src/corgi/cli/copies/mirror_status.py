@@ -1,7 +1,5 @@
 """The output of ``corgi mirror status`` and ``corgi mirror compare``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from corgi.cli.output import print_table

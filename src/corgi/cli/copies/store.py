@@ -1,7 +1,5 @@
 """``corgi store``: inspect, verify and move the object store, and decide about its owner and its losses."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """``corgi chaos``: fault injection against a cluster of real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """``corgi check``: verification of a recorded history."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

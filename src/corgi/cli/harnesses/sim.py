@@ -1,7 +1,5 @@
 """``corgi sim``: run seeds of the deterministic simulator."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 import time

@@ -1,7 +1,5 @@
 """``corgi completion``: shell completion scripts."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 lazy from corgi.cli.main import build

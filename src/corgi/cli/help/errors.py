@@ -1,7 +1,5 @@
 """``corgi errors``: look up error codes."""
 
-from __future__ import annotations
-
 import difflib
 
 from corgi.base.errors import BY_CODE, BY_NUMBER, CorgiError, ErrorKind

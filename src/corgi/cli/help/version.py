@@ -1,7 +1,5 @@
 """``corgi version``."""
 
-from __future__ import annotations
-
 import corgi
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.version_info import python_version, release_line

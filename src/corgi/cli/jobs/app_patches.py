@@ -5,8 +5,6 @@ old path too, however young it is: in a rolling deploy, a worker of the older co
 knows when the last of those stopped.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """``corgi app``: compare the cluster with an app's declarations, and store them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """``corgi dlq``: list, replay, retry and drop a consumer group's dead letters."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any, cast
 lazy import json

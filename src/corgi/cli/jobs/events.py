@@ -1,7 +1,5 @@
 """``corgi events``: a live stream of failures, dead letters and other consumer group events."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated, Any, cast
 

@@ -1,7 +1,5 @@
 """``corgi job``: list the jobs of a topic with queues, cancel them, and run them now. See also ``job_results``."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from typing import Annotated, Any, Literal

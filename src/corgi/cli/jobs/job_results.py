@@ -1,7 +1,5 @@
 """``corgi job submit``, ``status``, ``result`` and ``send``: jobs whose outcome a caller can wait for."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

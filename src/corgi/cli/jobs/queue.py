@@ -1,7 +1,5 @@
 """``corgi queue``: listing, watching, inspecting and purging the queues of a topic."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from typing import Annotated, Any

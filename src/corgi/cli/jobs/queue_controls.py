@@ -1,7 +1,5 @@
 """The subcommands of ``corgi queue`` that count, pause and limit a consumer group's queues."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 lazy from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """``corgi trace``: the events of messages, and the results that they produced."""
 
-from __future__ import annotations
-
 import sys
 from datetime import datetime
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """``corgi get``: print the newest message of a key."""
 
-from __future__ import annotations
-
 import sys
 
 from corgi.cli.connection import ClusterOption, call

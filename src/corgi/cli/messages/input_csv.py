@@ -4,8 +4,6 @@ The value of a message is its row, unchanged, so only the key is interpreted. Th
 return a row's original text, report whether a field was quoted, or read a field above 128 KiB without a global setting.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Splitting of input into lines or CSV rows, and extraction of message keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Message output for ``corgi sub``: a format string such as ``%t/%p/%o %k %v``, or one JSON object per line."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """``corgi pub``: publish lines as messages."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

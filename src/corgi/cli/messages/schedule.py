@@ -1,7 +1,5 @@
 """``corgi schedule``: create, list, fire and delete recurring messages."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Literal
 

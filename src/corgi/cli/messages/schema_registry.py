@@ -1,7 +1,5 @@
 """The option ``--schema-registry``, which several commands share."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from cyclopts import Parameter

@@ -1,7 +1,5 @@
 """``corgi sub``: print the messages of a topic."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

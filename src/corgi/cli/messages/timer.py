@@ -1,7 +1,5 @@
 """``corgi timer``: list and cancel delayed messages."""
 
-from __future__ import annotations
-
 from cyclopts import App
 
 from corgi.cli.connection import ClusterOption, call

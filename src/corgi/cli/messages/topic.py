@@ -1,7 +1,5 @@
 """``corgi topic``: create, list, describe, alter, trim and delete topics."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter

@@ -1,7 +1,5 @@
 """``corgi tx``: list open transactions, and settle prepared messages whose producer is gone."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from cyclopts import App, Parameter

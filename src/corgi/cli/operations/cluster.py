@@ -1,7 +1,5 @@
 """``corgi cluster``: creating a cluster, TLS, replica moves, the replication factor and the feature level."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Sequence

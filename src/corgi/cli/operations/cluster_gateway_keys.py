@@ -1,7 +1,5 @@
 """``corgi cluster gateway-keys``: rotate the keys from which SQS access keys are derived."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated

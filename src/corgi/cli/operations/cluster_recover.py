@@ -1,7 +1,5 @@
 """``corgi cluster recover``: rebuild a cluster that has lost a majority of its disks."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from datetime import UTC, datetime

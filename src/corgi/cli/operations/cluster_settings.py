@@ -1,7 +1,5 @@
 """``corgi cluster settings``: the settings that apply to the whole cluster."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from cyclopts import Parameter

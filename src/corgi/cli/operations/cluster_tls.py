@@ -1,7 +1,5 @@
 """``corgi cluster tls``: check a cluster's TLS state, and issue, renew and rotate its certificates."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import AsyncIterator, Sequence

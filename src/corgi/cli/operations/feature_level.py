@@ -1,7 +1,5 @@
 """The feature level of a cluster, as a sentence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.cli.terminal import format_duration

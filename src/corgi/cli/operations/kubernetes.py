@@ -1,7 +1,5 @@
 """``corgi kubernetes``: the files for the Helm chart, and the commands that its pods and Jobs run."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

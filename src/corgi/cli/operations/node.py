@@ -1,7 +1,5 @@
 """``corgi node``: list, add, drain, remove and replace nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Connecting to a node from its own machine, with the address and the CA in its configuration."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``corgi status``: the health of a cluster, its nodes and its Paxos groups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.cluster.memory import USES

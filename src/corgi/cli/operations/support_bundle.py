@@ -1,7 +1,5 @@
 """``corgi support-bundle``: collect diagnostics for a bug report, without secrets or messages."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The flags of ``corgi server`` that set configuration keys, generated from the fields of ``ServerConfig``."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING, Annotated, Any
 

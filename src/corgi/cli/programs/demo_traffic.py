@@ -3,8 +3,6 @@
 All topics start with ``shop.``, and have a retention limit so that the demo can run for days.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

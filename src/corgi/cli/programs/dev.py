@@ -1,7 +1,5 @@
 """``corgi dev``: a local cluster for development and tests."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

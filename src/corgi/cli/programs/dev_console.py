@@ -4,8 +4,6 @@ The port is bound at once, so that its address can be printed. The web framework
 browser connects, so a cluster that nobody looks at starts as fast and stays as idle as one without a console.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """``corgi gateway``: serve the HTTP API and the console."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Annotated, Literal

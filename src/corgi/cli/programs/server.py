@@ -1,7 +1,5 @@
 """``corgi server``: run one node."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

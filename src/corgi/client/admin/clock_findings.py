@@ -1,7 +1,5 @@
 """The findings of a health report about the nodes' clocks, as (code, text)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.limits import CLOCK_SKEW_MS_MAX

@@ -15,8 +15,6 @@ publishes the stored original in their place, so that such a consumer cannot inv
 The letters of a topic with a ``redrive_topic`` are stored there; see ``redriven_letters``.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The problems and warnings about disk space in a health report, as pairs of code and text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """Grouping of error texts that differ only in values such as ids, amounts and addresses."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from hashlib import blake2b

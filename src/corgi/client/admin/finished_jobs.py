@@ -3,8 +3,6 @@
 The nodes find the candidates, their traces say how they have ended, and the results topic has their results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, get_args
 

@@ -1,7 +1,5 @@
 """The keyword arguments for topic settings. Generated from ``base/topics/topic_settings`` by: make docs ARGS=--write"""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypedDict
 

@@ -1,7 +1,5 @@
 """``mq.groups``: list, describe, create, reset and delete consumer groups, and set their filters."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
@@ -200,7 +198,7 @@ class Groups:
         self._topics = topics
         self._topic_names: dict[int, str] = {}  # by id, as of the last request for all topics
 
-    async def list(self, *, timeout: Duration = "10s") -> list[GroupSummary]:
+    async def list(self, *, timeout: Duration = "10s") -> builtins.list[GroupSummary]:
         """Return all consumer groups, sorted by name.
 
         Args:

@@ -1,7 +1,5 @@
 """The findings about unexpected exceptions on nodes, and what was set aside after them. Findings are (code, text)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.support.formatting import plural

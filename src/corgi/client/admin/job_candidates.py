@@ -3,8 +3,6 @@
 The timers come first, so that one which fires between two requests is then found as a message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace

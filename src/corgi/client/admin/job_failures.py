@@ -1,7 +1,5 @@
 """The last failure of listed jobs. It is read from their traces, so the nodes keep no error texts in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from operator import itemgetter

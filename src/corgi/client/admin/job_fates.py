@@ -1,7 +1,5 @@
 """What has become of many jobs. The cost is one request for each hundred jobs of a partition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 A queue deletes a finished job by the time of its publication, so a long flow's message goes as soon as it dies.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Looking up jobs in any state, by what an operator knows about them: an ID, a name, a key or a task's ID."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Finding jobs by the headers that task frameworks give them. The nodes search, so no backlog is downloaded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """``mq.jobs``: listing the jobs of a topic with queues by state, cancelling them, and running them now."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import re

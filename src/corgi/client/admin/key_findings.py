@@ -1,7 +1,5 @@
 """The warnings about Kafka producers that send keys to the wrong partition. Findings are (code, text)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from corgi.base.topics.partitioners import PARTITIONERS

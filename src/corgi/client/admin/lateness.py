@@ -1,7 +1,5 @@
 """``mq.lateness``: a consumer group's lag in seconds, and an estimate of when it will catch up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing

@@ -7,8 +7,6 @@ Invariant: a letter is resolved only after that record is stored, so a repeated 
 The originals' traces then say that they are continued.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import batched, groupby

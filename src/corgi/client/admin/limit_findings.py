@@ -1,7 +1,5 @@
 """The findings about limits that fill up. The nodes describe each limit, so no client needs their table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.support.formatting import format_bytes

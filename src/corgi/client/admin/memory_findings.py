@@ -1,7 +1,5 @@
 """The memory of a node in the health report, and the findings about it. Findings are (code, text)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

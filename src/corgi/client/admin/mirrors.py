@@ -1,7 +1,5 @@
 """The state of mirrored topics, as the cluster has recorded it. Reading it needs neither the mirror nor its source."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal

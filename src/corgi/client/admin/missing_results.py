@@ -3,8 +3,6 @@
 The action still succeeds, because an operator must be able to stop a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -4,8 +4,6 @@ A letter's own ID has its offset. That of a job's letter is in the job's trace. 
 caller may not read it, the operation reads the whole backlog, and has the same result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The check that a new namespace, such as that of the user ``shop.eu``, takes nothing from ``shop`` by accident."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.auth.access import NAMESPACES, Access, Kind, Rule

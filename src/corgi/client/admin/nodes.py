@@ -1,7 +1,5 @@
 """``mq.nodes``: list, add, drain and remove nodes, and inspect replica moves."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """Object storage in the health report, and the findings about it. Findings are (code, text)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

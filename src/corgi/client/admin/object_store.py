@@ -1,7 +1,5 @@
 """The requests of ``corgi store``, for all Paxos groups of a cluster. Every function needs an administrator."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The findings about nodes and links that make too little progress. Findings are (code, text)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from corgi.base.cluster.impairments import BLOCKING, Cause, Impairment, cut_peers

@@ -1,7 +1,5 @@
 """Counts, purges, pauses and limits of one consumer group in a topic with queues. ``mq.queues`` is their API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict, cast

@@ -1,7 +1,5 @@
 """``mq.queues``: inspecting, purging, reopening, pausing and limiting the queues of a topic."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Sequence

@@ -6,8 +6,6 @@ the group has settled it there.
 Invariant: a letter is settled only after its copy is stored, and a repeated copy has the same deduplication ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """The settings of a topic with results and of its companion topics (``base/jobs/job_results``)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

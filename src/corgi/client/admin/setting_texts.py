@@ -1,7 +1,5 @@
 """The stored form of a topic setting's value."""
 
-from __future__ import annotations
-
 from corgi.base.topics.setting_values import INT64_MAX
 from corgi.base.topics.topic_settings import PUBLIC
 from corgi.client.arguments import seconds_in

@@ -1,7 +1,5 @@
 """The safe-to-stop check of the SDK. Without TLS it uses only status replies, which every release sends."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The stored sizes of topics, summed over their Paxos groups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

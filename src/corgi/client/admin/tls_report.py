@@ -1,7 +1,5 @@
 """The TLS state of a whole cluster: its problems, and the next step of a migration from plaintext."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The findings about full topics, jobs that are held back, and lagging consumer groups. Findings are (code, text)."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Sequence

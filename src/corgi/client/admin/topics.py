@@ -1,8 +1,7 @@
 """``mq.topics``: create, describe, list, alter and delete topics."""
 
-from __future__ import annotations
-
 import asyncio
+import builtins
 import json
 import logging
 from collections.abc import Iterable, Mapping, Sequence
@@ -215,7 +214,7 @@ class Topics:
             return False
         return route.is_colocated_with(other_route) is False
 
-    async def list(self, *, system: bool = False) -> list[TopicDescription]:
+    async def list(self, *, system: bool = False) -> builtins.list[TopicDescription]:
         """Return all topics, sorted by name, without offsets.
 
         Args:

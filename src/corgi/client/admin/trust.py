@@ -1,7 +1,5 @@
 """Whether one node accepts the certificate of another, judged from their TLS states."""
 
-from __future__ import annotations
-
 from corgi.wire.tls_messages import DescribeTlsReply
 
 

@@ -1,7 +1,5 @@
 """The check that an action's consumer group exists in its topic, and the channel for the warnings of actions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shlex

@@ -1,7 +1,5 @@
 """Warnings about topic settings that are accepted, but can have no effect."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 

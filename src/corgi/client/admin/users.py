@@ -1,7 +1,5 @@
 """``mq.users``, ``mq.tokens`` and ``mq.whoami``. Passwords and tokens are hashed here, and never sent to be stored."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import dataclasses

@@ -1,7 +1,5 @@
 """The workers of a consumer group, for ``mq.queues.workers``. Each partition's leader knows those attached to it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.client.core.routing import TopicRoute

@@ -1,7 +1,5 @@
 """``corgi.App``: the functions of an application, their hooks and their connection."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -4,8 +4,6 @@ Each job has the hash of that type in a header. The hash covers every field and 
 `str` and `bytes` are not stored as JSON, so they have their names as hashes, by which every worker knows the format.
 """
 
-from __future__ import annotations
-
 import warnings
 from contextlib import suppress
 from functools import cached_property

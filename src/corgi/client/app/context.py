@@ -1,7 +1,5 @@
 """What a function knows about its job, and the steps that it can take."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator

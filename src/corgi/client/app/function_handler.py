@@ -1,7 +1,5 @@
 """The runner's handler for one function: it decodes the argument, and calls the function within its hooks and steps."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable

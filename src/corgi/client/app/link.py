@@ -4,8 +4,6 @@ Invariant: a forked child never uses, closes or frees its parent's clients, whos
 the process ID, because not every fork runs Python's hooks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

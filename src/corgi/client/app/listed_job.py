@@ -1,7 +1,5 @@
 """The items of ``Function.jobs``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any, override

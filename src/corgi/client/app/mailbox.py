@@ -1,7 +1,5 @@
 """The iterator of `Context.receive`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.jobs.flows import Entry

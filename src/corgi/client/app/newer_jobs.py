@@ -4,8 +4,6 @@ A type is older than the worker's own only if workers declared it first. Any oth
 a type runs if its whole argument arrives, and otherwise waits for another worker, without using attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from math import inf

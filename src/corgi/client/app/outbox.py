@@ -1,7 +1,5 @@
 """An app's stored outbox, through which its functions are submitted in database transactions."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, Protocol, Unpack, runtime_checkable
 

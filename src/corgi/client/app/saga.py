@@ -1,7 +1,5 @@
 """The block of `Context.saga`, for coroutines and for plain functions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol, Unpack, cast, overload

@@ -1,7 +1,5 @@
 """The argument and the result of a function, as its annotations declare them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from types import FrameType

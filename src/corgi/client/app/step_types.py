@@ -1,7 +1,5 @@
 """The types of the values of steps, as their functions' annotations declare them."""
 
-from __future__ import annotations
-
 import annotationlib
 import ast
 import inspect

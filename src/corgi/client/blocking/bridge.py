@@ -1,7 +1,5 @@
 """Access to the asyncio client behind a synchronous one, for our own adapters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

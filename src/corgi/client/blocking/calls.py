@@ -11,8 +11,6 @@ Invariants:
 - A call that was given up before it began never runs, unless it only cleans up.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import os

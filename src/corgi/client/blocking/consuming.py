@@ -3,8 +3,6 @@
 Each call that settles a message costs a switch to the event loop's thread. A batch is settled with one switch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Self

@@ -9,8 +9,6 @@ Any thread may call the methods. After a fork the child must connect again, beca
 loop's thread: every method of an inherited client raises `closed`. In a prefork server, connect in the worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

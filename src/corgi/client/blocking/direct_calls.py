@@ -1,7 +1,5 @@
 """The calls of a blocking client that try the direct path first, and otherwise run in the event loop (ADR 86)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ The client's event loop must not run in a greenlet. A task that computes would s
 greenlet would see a running event loop, which breaks ``asyncio.run`` and Django's ORM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

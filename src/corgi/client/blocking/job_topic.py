@@ -1,7 +1,5 @@
 """Topics with typed results in the synchronous API."""
 
-from __future__ import annotations
-
 import threading
 from typing import Unpack
 

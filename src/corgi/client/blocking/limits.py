@@ -4,8 +4,6 @@ A limit holds its durations as the caller gave them. They are parsed only once a
 that returns at once pays nothing for them, and the asynchronous method reports an invalid one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sized
 from enum import Enum

@@ -1,7 +1,5 @@
 """An event loop in a background thread, for the synchronous API. ``calls`` states what each call guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import threading

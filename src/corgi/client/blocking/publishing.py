@@ -1,7 +1,5 @@
 """Pending receipts, transactions and prepared messages of the synchronous API."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Self
 

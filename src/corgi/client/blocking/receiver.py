@@ -1,7 +1,5 @@
 """The synchronous pull receiver. Receiving and settling do not wait for the event loop's thread."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from types import TracebackType

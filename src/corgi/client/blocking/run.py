@@ -1,7 +1,5 @@
 """``run`` in the synchronous API: the asynchronous runner with ``threads=True`` and a ``threading.Event``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

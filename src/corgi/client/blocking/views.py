@@ -1,7 +1,5 @@
 """Delayed messages and ``mq.timers`` of the synchronous API. Pickled timers name this module."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import NamedTuple, override
 

@@ -1,7 +1,5 @@
 """The consuming methods of ``Corgi``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal, Unpack, cast, overload

@@ -9,8 +9,6 @@ group was reset.
 The record format is in ``corgi.base.jobs.dead_letters``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

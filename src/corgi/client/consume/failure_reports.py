@@ -4,8 +4,6 @@ Reporting is best effort and never delays a handler. Reports are dropped if the 
 does not answer in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

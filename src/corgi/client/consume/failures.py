@@ -6,8 +6,6 @@ Invariant: a failed message stays leased until its copy is stored. If the copy c
 in the background without calling the handler again, and the consumer continues with other keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

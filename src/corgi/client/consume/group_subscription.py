@@ -1,7 +1,5 @@
 """``mq.subscribe`` in a consumer group: iteration over messages or batches that the application settles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """One call of ``mq.run`` or ``run_batches``, with validated options. It builds the runner and chooses the source."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -10,8 +10,6 @@ is not enough:
 So two checks in a row must find every run idle, and every partition at the same end offset.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager

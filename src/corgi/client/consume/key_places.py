@@ -4,8 +4,6 @@ Offsets order the messages of one partition, and timestamps those of different o
 functions raise "ambiguous-key" instead of guessing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import merge
 from operator import attrgetter

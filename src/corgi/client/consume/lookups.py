@@ -4,8 +4,6 @@ One request usually answers. The node replies with the key's places instead if i
 partition, or does not host the whole table. ``key_places`` then decides.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """A thread that notices when handlers block an event loop, and then lets keepers send that loop's heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

@@ -4,8 +4,6 @@ Plain topics and topics with queues need different sources, so each sort has a r
 first such topic. A new topic joins the running source, and so interrupts no handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Topic patterns such as ``orders.*``, and the topics that match them now."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable, Sequence

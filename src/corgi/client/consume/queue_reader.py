@@ -1,7 +1,5 @@
 """``mq.queue``: iteration over a single queue."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container, Sequence

@@ -7,8 +7,6 @@ reader also fetches when the stream is silent.
 Invariant: the position only grows, and the fetches alone suffice to reach the end, whatever happens to the stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 

@@ -1,7 +1,5 @@
 """The messages of a pull receiver, which any thread may settle."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

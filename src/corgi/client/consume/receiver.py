@@ -1,7 +1,5 @@
 """``mq.receiver``: pulling messages from topics with queues, to settle them later from any thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``mq.replay``: reading a range of stored messages once, without a consumer group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Packing the results of handlers into batches that their topics accept."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.ids import TopicId

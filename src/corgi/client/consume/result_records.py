@@ -1,7 +1,5 @@
 """The records that store the results of submitted jobs, and the topics that they go to."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError

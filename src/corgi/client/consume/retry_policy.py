@@ -1,7 +1,5 @@
 """Retry policy: whether a failed message gets another attempt, and after what backoff."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """The entry points of ``mq.run``, ``run_batches`` and ``run_in``. They validate the options."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ A source decides which message may start next, so it owns ordering, fairness and
 the cluster. Everything that concerns a single attempt belongs to the runner and the failure handler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The interface that a database implements for ``mq.run_in``. ``corgi.contrib.sqlalchemy`` is one implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol, override, runtime_checkable
 

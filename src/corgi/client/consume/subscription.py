@@ -4,8 +4,6 @@ A subscription survives lost connections and nodes. It ends only when it is clos
 is no longer stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import deque

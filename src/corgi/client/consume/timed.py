@@ -1,7 +1,5 @@
 """``mq.leases``: receiving messages with timed leases, and settling or extending any lease by its receipt."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial

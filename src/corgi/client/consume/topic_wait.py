@@ -1,7 +1,5 @@
 """Waiting for the topics of a worker that starts before they are created."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ An outage fails many jobs at the same place, and formatting a frame parses its s
 formatted once. The exceptions' texts are formatted every time, and never kept.
 """
 
-from __future__ import annotations
-
 import logging
 from traceback import StackSummary, TracebackException, extract_tb
 from types import TracebackType

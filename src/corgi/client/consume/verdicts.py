@@ -3,8 +3,6 @@
 A decision holds the application's arguments as they were given. ``FailureHandler.failure_for`` validates them.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

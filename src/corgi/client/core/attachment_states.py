@@ -3,8 +3,6 @@
 Only the client's event loop changes the state. A pair that is missing from the table is a bug.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

@@ -8,8 +8,6 @@ A crash uses a message's attempt only if no other suspect was running:
 4. That worker dies too. The next owner counts an attempt for the one message that ran alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple

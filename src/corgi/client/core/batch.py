@@ -9,8 +9,6 @@ A record shares the outcome of its batch, so no state is kept per record. The ex
 a shorter timeout than the batch. It is withdrawn, and left out when the batch is next encoded.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable

@@ -10,8 +10,6 @@ The shell calls ``flush`` at the end of each loop iteration that delivered an ev
 ``advance`` and then ``flush`` when ``next_deadline`` is reached.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 

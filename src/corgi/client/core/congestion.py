@@ -5,8 +5,6 @@ reading to apply backpressure. Silence then says nothing about the node, and sen
 queue. Two other signs still reveal a dead node: the cluster replaces it as leader, or TCP gets no acknowledgements.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
 from corgi.client.core.routing import Routing

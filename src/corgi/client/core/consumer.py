@@ -1,7 +1,5 @@
 """Keeps each subscription's streams attached to a live node, preferably the partition's leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ They hold no lease, and are never redelivered. The worker only reports them, so 
 cancel them. A report names all of them, and travels with the reports of starts or with an attach request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.ids import Offset

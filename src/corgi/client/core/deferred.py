@@ -1,7 +1,6 @@
 """Records held back until their topic's metadata is known, or until earlier writes of their key have ended."""
 
-from __future__ import annotations
-
+import builtins
 from typing import override
 
 from corgi.base.errors import CorgiError
@@ -31,8 +30,8 @@ class Deferred(Outcome):
     def __init__(
         self,
         topic: str,
-        key: bytes | None,
-        value: bytes | None,
+        key: builtins.bytes | None,
+        value: builtins.bytes | None,
         headers: list[Header] | None,
         timestamp: int,
         partition: int | None,

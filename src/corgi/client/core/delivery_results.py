@@ -1,7 +1,5 @@
 """Handles the result of each produce attempt (stored, retry or rejected) and schedules the queue's next step."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

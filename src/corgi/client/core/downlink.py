@@ -9,8 +9,6 @@ Without that limit, a consumer on a narrow link makes no progress:
 A node writes whole frames, so a wait in the middle of one is due to the link. The throughput is measured in such waits.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.base.limits import KIB

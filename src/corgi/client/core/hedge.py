@@ -8,8 +8,6 @@ A request that was hedged is not measured (Karn's algorithm), because its respon
 response after a second would otherwise raise the timeout above two seconds, and the next failover would take that long.
 """
 
-from __future__ import annotations
-
 _GAIN = 1 / 8
 _VARIATION_GAIN = 1 / 4
 _VARIATIONS = 8  # TCP uses 4, but a duplicate request costs more than a duplicate segment

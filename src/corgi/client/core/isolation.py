@@ -1,7 +1,5 @@
 """Keeps messages that may crash this process apart, so that a crash shows which one caused it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from typing import NamedTuple
 

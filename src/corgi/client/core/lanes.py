@@ -3,8 +3,6 @@
 Invariant: at most one item per key is running, and items start in arrival order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Sequence
 from itertools import islice

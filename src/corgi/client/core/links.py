@@ -1,7 +1,5 @@
 """Ports: the I/O interfaces that the client core depends on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol, override
 

@@ -1,7 +1,5 @@
 """The client's side of a login, without I/O. It follows the handshake of each connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

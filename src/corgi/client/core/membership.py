@@ -11,8 +11,6 @@ Invariants: a heartbeat that lists units lists every unit still held. A unit is 
 released or lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

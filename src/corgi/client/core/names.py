@@ -4,8 +4,6 @@ It rejects only names that cannot be encoded in a frame, since one of those woul
 it. The cluster enforces the full naming rules.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.base.limits import TOPIC_NAME_MAX
 

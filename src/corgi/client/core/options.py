@@ -1,7 +1,5 @@
 """Client options and their defaults."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

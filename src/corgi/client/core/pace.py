@@ -9,8 +9,6 @@ A nearby node answers so quickly that a publisher in a tight loop would send sma
 Its batches therefore grow for as long as every loop iteration adds many records. They are sent as soon as it pauses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.ids import NodeId

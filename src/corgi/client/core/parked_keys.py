@@ -13,8 +13,6 @@ Invariants: a reader that ignores the notes repeats messages, and loses none. Th
 checkpoint's last range, so a copy of the topic that has all its ranges also has the messages that the notes cover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain

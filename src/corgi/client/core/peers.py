@@ -8,8 +8,6 @@ links go to one cluster, that of the first node to complete a handshake.
 to the current one is open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base.errors import CorgiError

@@ -4,8 +4,6 @@ Every record takes this path, so it does only one lookup, one call of the compil
 work is per batch. A record's handle is (outcome, index): its batch's outcome and its position in that batch.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial

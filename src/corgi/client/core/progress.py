@@ -7,8 +7,6 @@ batches) do not count as gaps.
 Invariant: a checkpoint never covers a record that is in flight or has not been seen.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 

@@ -16,8 +16,6 @@ A new leader delivers nothing until it knows which messages each client holds. T
 A client therefore reports when all its workers are attached, and from then on accepts nothing from older leaders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol

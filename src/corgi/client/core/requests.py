@@ -13,8 +13,6 @@ A request that has ended is never sent again. Its error keeps the code of its la
 a write of which any attempt may take effect. ``transport.write_calls`` turns that into the error for the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

@@ -5,8 +5,6 @@ preference: every node accepts every write, so when the leader's link is down, r
 takeover order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 from weakref import WeakSet

@@ -20,8 +20,6 @@ How order is preserved and duplicates are avoided:
 9. An idle queue may be lent to another thread, and is recalled before it is used again (``tickets``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from math import inf

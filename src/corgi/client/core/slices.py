@@ -3,8 +3,6 @@
 Slices use different hash bits than the partitioner, so one partition's keys spread over all slices.
 """
 
-from __future__ import annotations
-
 from corgi.base.topics.murmur2 import CACHED_KEY_BYTES_MAX, CACHED_KEYS_MAX, slice_of
 
 SLICES_MAX = 256

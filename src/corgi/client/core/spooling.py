@@ -9,8 +9,6 @@
 5. A queue that has spooled never bumps its producer epoch, which would fence batches that are still in a spool.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 

@@ -9,8 +9,6 @@ reattach.
                                         ^------------'--------------'   link lost, node stopping, leader moved
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import Enum

@@ -12,8 +12,6 @@ the same producer ID and sequence number, and the usual rules retry it.
 Invariant: a ticket has one holder at a time, and at most one attempt that is not stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ The notes have a digest of their checkpoint. So they are void once a consumer th
 it, and in a copy of the topic that lacks some of its messages.
 """
 
-from __future__ import annotations
-
 from base64 import b85decode, b85encode
 from hashlib import blake2b
 from operator import itemgetter

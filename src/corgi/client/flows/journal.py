@@ -1,7 +1,5 @@
 """A flow's journal as a client holds it (``base/jobs/flows``)."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 

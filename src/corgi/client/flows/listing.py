@@ -1,7 +1,5 @@
 """The steps that a job's status lists, from its journal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Literal

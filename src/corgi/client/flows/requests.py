@@ -1,7 +1,5 @@
 """The requests about a flow that anybody with its ID can make: reading its steps, and sending it a value."""
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind

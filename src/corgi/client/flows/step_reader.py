@@ -1,7 +1,5 @@
 """The steps of one job for its successive statuses."""
 
-from __future__ import annotations
-
 from corgi.client.flows.journal import Journal
 from corgi.client.flows.listing import JobStep, listed
 from corgi.client.flows.requests import read_flow

@@ -1,7 +1,5 @@
 """The state of libraries that a plain copy of the context variables would share or lose."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

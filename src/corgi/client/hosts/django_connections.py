@@ -6,8 +6,6 @@ connection would fail every later job.
 Invariant: a connection inside ``transaction.atomic`` is never closed. A test, or another job, is still using it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

@@ -5,8 +5,6 @@ that repeats the first. The process remembers what it has reported, and an event
 the exception's class, so that Sentry can recognize a repetition from another process.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Iterator

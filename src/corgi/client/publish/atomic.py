@@ -8,8 +8,6 @@ Producers are pooled, and each serves one block at a time, so sequence numbers i
 not know the outcome of a batch is discarded, or starts a new epoch if it has a transactional name.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from types import TracebackType

@@ -10,8 +10,6 @@ keys, so it enters no lane, and only waits for the plain messages of its partiti
 Invariant: a call enters its lane before it first waits, so a lane has the order of the calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

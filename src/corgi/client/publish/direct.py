@@ -5,8 +5,6 @@ over the same batch, so retries, failovers and errors are those of every publish
 ``client/core/tickets`` has the handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Publishing the first messages of keys without reading those, for the adapters' results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import batched

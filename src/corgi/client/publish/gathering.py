@@ -8,8 +8,6 @@ The first call of a key (``call_order``) takes the calls that wait behind it int
 Invariant: a publish reports a refusal only if no request that carried it is in doubt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

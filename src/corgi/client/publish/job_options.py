@@ -1,7 +1,5 @@
 """The ``priority`` and ``expires`` arguments of ``publish``, which travel as headers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from time import time

@@ -1,7 +1,5 @@
 """Publishing with a deduplication ID or a timer ID."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

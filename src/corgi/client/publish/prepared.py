@@ -4,8 +4,6 @@ If a producer does not settle its message, the cluster checks with a client that
 ``contrib/outbox`` builds on this to tie messages to the transactions of a database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

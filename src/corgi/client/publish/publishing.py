@@ -1,7 +1,5 @@
 """Publishing: one message at a time, with or without waiting, or many at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A record needs no future or task of its own: its receipt follows from the outcome of its batch and its position in it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Generator, Iterator, Sequence

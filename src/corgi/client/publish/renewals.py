@@ -5,8 +5,6 @@ A process that is alive can lose it too: its event loop is blocked, or its link 
 is then repeated once without a lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

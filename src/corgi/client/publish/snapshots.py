@@ -1,7 +1,5 @@
 """Copies of the items that ``publish_many`` collects from a generator, which may reuse a buffer or a message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.errors import CorgiError

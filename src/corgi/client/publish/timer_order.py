@@ -1,7 +1,5 @@
 """The due times of a client's delayed messages, which must not decrease when a node with a slower clock takes over."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.ids import TopicId

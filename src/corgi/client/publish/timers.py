@@ -1,7 +1,5 @@
 """Delayed messages. ``mq.publish(..., delay="2h")`` returns a Timer, and ``mq.timers`` controls them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

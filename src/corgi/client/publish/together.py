@@ -5,8 +5,6 @@ that, with colocated topics and one key. Messages that merely happen to share a 
 same program would fail with another key or in another cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

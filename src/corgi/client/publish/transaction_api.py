@@ -1,7 +1,5 @@
 """The methods of ``Corgi`` for transactions and prepared messages."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 
 from corgi.base.errors import CorgiError

@@ -9,8 +9,6 @@ Invariant: a producer serves one transaction at a time, and its sequence numbers
 It forgets those of a deleted topic, and begins a new epoch before it writes where it may have forgotten one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Coroutine, Iterable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The methods of ``Corgi`` that submit jobs and resume them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Unpack
 

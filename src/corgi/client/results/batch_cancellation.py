@@ -1,7 +1,5 @@
 """Cancelling the jobs of a batch, with one request for each partition."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """The deduplication ID of one call of ``submit_batch``."""
 
-from __future__ import annotations
-
 from corgi.client.arguments import Duration
 from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.once import dedup_window

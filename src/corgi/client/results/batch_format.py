@@ -3,8 +3,6 @@
 A batch stores no list of IDs. Its jobs have consecutive offsets in each partition, and tokens derived from one secret.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finding out how the jobs of a batch have ended, without waiting for any."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 So a submit that is interrupted leaves nothing: neither jobs without a callback, nor a callback that lacks jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Submitting a debounced job. The leader decides whether it is a new one (``broker/delays/debouncing``)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ that was submitted through an outbox, before it had a position; ``JobWatch.locat
 ``mail~name=NAME`` stands for the job that has this name, and is located in the same way.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """``SubmittedJob``, the handle of a job whose outcome a caller can wait for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any, cast, override

@@ -1,7 +1,5 @@
 """Giving jobs names, and finding them by name. ``broker/queues/flows/names`` explains the steps of a claim."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A circuit breaker, so that the batches that need an unavailable partition do not take all slots of a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """Jobs and values from a stored outbox: their options, and the requests that a relay makes for them (ADR 91)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from secrets import token_hex

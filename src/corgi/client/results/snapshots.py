@@ -1,7 +1,5 @@
 """A submitted job's status together with its result, for the command line, the HTTP API and the console."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

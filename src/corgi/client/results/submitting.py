@@ -1,7 +1,5 @@
 """Submitting a single job, and requests, which are jobs that end when their caller stops waiting."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

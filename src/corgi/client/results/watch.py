@@ -4,8 +4,6 @@ A new caller's request is sent at once. Polls end at common times, and are then 
 request for each ``JOBS_MAX`` of them in every period.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass

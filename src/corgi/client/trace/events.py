@@ -1,7 +1,5 @@
 """``mq.events``: a stream of consumer group events, read from the same records as traces."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
 from datetime import datetime

@@ -4,8 +4,6 @@ The leader of each partition searches it backwards, and returns only offsets and
 partitions by timestamp; each stays in offset order. A cursor holds the whole state of a search.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -4,8 +4,6 @@ The nodes define these records, and their code is not part of the client's distr
 leading fields that the client reads; later fields are ignored. A test compares the two definitions.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

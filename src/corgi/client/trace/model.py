@@ -1,7 +1,5 @@
 """The results of ``mq.trace`` and ``mq.events``."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal, override
 

@@ -4,8 +4,6 @@ A client that has logged in sends ReadEvents, and gets the records that its user
 topic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing

@@ -3,8 +3,6 @@
 A call works for a bounded time and returns a cursor, so a caller keeps no state and can stop after any page.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from corgi.base.errors import CorgiError

@@ -1,7 +1,5 @@
 """``mq.trace``: finds messages, and has the leaders of their partitions assemble the traces."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import partial
 from typing import cast

@@ -1,7 +1,5 @@
 """Node addresses as ``connect`` accepts them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit

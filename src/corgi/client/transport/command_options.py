@@ -3,8 +3,6 @@
 They are part of the client because ``corgi worker`` is. ``corgi --help`` imports this module, so that must stay cheap.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 lazy import socket

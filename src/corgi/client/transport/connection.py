@@ -4,8 +4,6 @@ The output of one event loop iteration is written with a single call at its end.
 that the kernel sends while the publisher continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Freeing deduplication IDs, and choosing their partitions."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from corgi.base.ids import TopicId

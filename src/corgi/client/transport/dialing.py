@@ -5,8 +5,6 @@ apart, as in RFC 8305. Only the caller's handshake can tell who answered, so eac
 previous one used. Lookups run in threads of their own, so a slow one delays neither other names nor the exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -6,8 +6,6 @@ drives it during the handshake, and while it awaits an answer that a caller has 
 Invariant: one thread drives a line at a time. Any thread may call ``retire``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 A thread owns a line from ``take`` until ``give_back``. All other methods run in the event loop's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """Puts a client's connections behind TLS."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from functools import partial

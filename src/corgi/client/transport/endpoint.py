@@ -1,7 +1,5 @@
 """Where and as whom a client connects: arguments, URLs, profiles and the environment, merged into an ``Endpoint``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ asyncio would only log such an exception, and pending calls would hang or time o
 which fails every pending call with an error that names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Concatenate, Protocol

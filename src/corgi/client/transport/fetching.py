@@ -4,8 +4,6 @@ Unlike a subscription, a fetch reports the next offset even if it returns no mes
 ranges that hold only control batches, aborted transactions or compacted keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple

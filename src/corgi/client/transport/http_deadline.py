@@ -1,7 +1,5 @@
 """A ``urllib`` handler with a deadline for the whole response. A socket's timeout only limits each single read."""
 
-from __future__ import annotations
-
 import io
 import socket
 import time

@@ -11,8 +11,6 @@ Invariants:
 - A remembered address is only ever used together with the cluster's id, so another cluster cannot take it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

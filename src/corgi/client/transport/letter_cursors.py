@@ -1,7 +1,5 @@
 """The cursors that record which dead letters are resolved (``base/topics/letter_topics``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Invariants: only the owner can read them, a reader never sees half a file, and every writer of tokens holds the lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

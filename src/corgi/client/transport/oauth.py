@@ -1,7 +1,5 @@
 """The parts of OAuth that the nodes, the console and the clients share: discovery, PKCE, and a provider's responses."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

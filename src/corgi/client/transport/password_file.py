@@ -3,8 +3,6 @@
 It is not read earlier, because the operator may replace the file before changing the password in the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, field
 from pathlib import Path

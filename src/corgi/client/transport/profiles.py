@@ -4,8 +4,6 @@ A profile is a table in clusters.toml, or a TOML file of its own. A string in cl
 addresses. Relative paths start at the folder of the file.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Blocking requests to an identity provider. They are bounded in time and size, and follow no redirects."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

@@ -1,7 +1,5 @@
 """The request with which a gateway claims the renewal of a console session. It needs no login."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from functools import partial

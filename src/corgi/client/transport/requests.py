@@ -1,7 +1,5 @@
 """Requests as coroutines, and the lookup of topic metadata. Every API of the client sends its requests with these."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import cast

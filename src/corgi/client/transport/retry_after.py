@@ -1,7 +1,5 @@
 """The pause that a server requests with ``Retry-After`` (RFC 9110, section 10.2.3)."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ A provider that rotates refresh tokens ends the login when one is used twice:
 A renewal therefore holds the lock, and reads the file again once it has it.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import time

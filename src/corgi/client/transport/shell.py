@@ -1,7 +1,5 @@
 """The asyncio driver of the client core: dials, keeps one timer, and flushes at the end of each loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """One request on a connection of its own, for the requests that a node accepts before a login."""
 
-from __future__ import annotations
-
 import asyncio
 
 from corgi.base.errors import CorgiError, error_from_number

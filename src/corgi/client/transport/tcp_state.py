@@ -1,7 +1,5 @@
 """What the kernel knows about the other end of a TCP connection. Only Linux is asked."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

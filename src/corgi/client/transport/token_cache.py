@@ -3,8 +3,6 @@
 The nodes report how long a token lasts, so the client never decodes it and needs no correct clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -1,7 +1,5 @@
 """The login of one connection with a token from a source, and its renewal before each token expires."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Sources of access tokens. A source is any function that returns a current token."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A fire-and-forget publisher would otherwise not notice them. Failures are aggreg
 reason, about once a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

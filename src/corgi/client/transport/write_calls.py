@@ -7,8 +7,6 @@ batches and not requests; ``client.core.delivery_results`` ends them with the sa
 Invariant: a call that raises a refusal has no unfinished write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager

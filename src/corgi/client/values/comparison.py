@@ -4,8 +4,6 @@ It goes part by part, since a class's own ``==`` may ignore fields or compare id
 class pass, such as a list for a tuple, and so do equal scalars, such as a ``str`` for a subclass of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from datetime import UTC, datetime, time
 from math import isfinite

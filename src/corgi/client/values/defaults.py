@@ -4,8 +4,6 @@ Pydantic validates no default, but does validate one that it reads from JSON. It
 ``HttpUrl``, or reject it, as in ``name: str = None``. A reader undoes the conversion. A writer omits the rejected ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy

@@ -8,8 +8,6 @@ as much as encoding it. For ``Order(customer: str, tags: list[str])`` it is:
 Invariant: it accepts only what the comparison accepts without a supplement. False proves nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta

@@ -1,7 +1,5 @@
 """The fields that a reader fills from a default factory, such as ``uuid4``, because an encoding lacks them."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from functools import lru_cache

@@ -4,8 +4,6 @@ A record is an instance of a dataclass, a msgspec struct, an attrs class or a Py
 dependency, so the classes of other libraries are recognised by their attributes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 from collections import deque

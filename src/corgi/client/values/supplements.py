@@ -4,8 +4,6 @@ It travels beside the encoding, so readers that do not know it are not affected.
 a program may copy the headers of one message to another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from functools import lru_cache

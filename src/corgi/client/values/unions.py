@@ -4,8 +4,6 @@ Only Pydantic allows a union of classes that accept the same JSON, and it choose
 the classes that its fields declare, and a reader that has chosen another one reads that field again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache

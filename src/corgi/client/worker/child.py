@@ -4,8 +4,6 @@ A process is a new interpreter, so a restart loads the current code and inherits
 a terminal's Ctrl-C reaches only the supervisor, and the programs that its handlers start are killed with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

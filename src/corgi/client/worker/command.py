@@ -4,8 +4,6 @@ The signature and the docstring of ``worker`` define the options for the parser,
 is argparse, because corgi-client has no other. The help imports this module, so that must stay cheap.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import os

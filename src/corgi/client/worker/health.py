@@ -4,8 +4,6 @@
 would restart every worker. ``/readyz`` fails whenever a process cannot take jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

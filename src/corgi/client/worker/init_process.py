@@ -4,8 +4,6 @@ The kernel discards signals that process 1 does not handle, and makes it the par
 forwards signals and collects exited processes. The command runs in its child, where signals act as they do anywhere.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Finding the application's function, with errors that say what to correct."""
 
-from __future__ import annotations
-
 import difflib
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """The log of a worker, in the formats of a node. It includes the records of the SDK and of the application."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The messages in the pipes between the supervisor and a process: a plan, reports, and the reason for a stop."""
 
-from __future__ import annotations
-
 from msgspec import Struct, json
 
 from corgi.base.errors import Code

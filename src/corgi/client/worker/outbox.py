@@ -1,7 +1,5 @@
 """The stored outbox of a worker's app. The application has no place to start it, since the command owns the process."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -14,8 +14,6 @@ Importing the application may apply gevent's patches. Its plain functions then r
 where they can share its sockets, and the event loop gets a thread of its own (``blocking/green``).
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The runs of one process: stopping them, and logging their starts, ends and jobs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The detection of changed source files, for ``--reload``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 

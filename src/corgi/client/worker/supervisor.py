@@ -4,8 +4,6 @@ It neither imports the application nor connects to the cluster, so it works what
 ``--processes`` slots is a coroutine that keeps one process running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The Celery result backend. Clients wait for results without polling, and chords need no `chord_unlock` task."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ The body is stored in pieces first. The message then has an empty value, and a h
 Everything in this module runs in the client's thread.
 """
 
-from __future__ import annotations
-
 import re
 import uuid
 

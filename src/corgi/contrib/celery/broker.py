@@ -9,8 +9,6 @@ A message can have three kinds of destination:
 The coroutines run in the client's thread. There is one `Broker` per client and topic prefix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

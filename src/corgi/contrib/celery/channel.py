@@ -3,8 +3,6 @@
 A channel belongs to one thread at a time, as with other transports. Messages may be settled from any thread.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

@@ -8,8 +8,6 @@ which only that task reads, and the structure of a nested header is under a thir
 Everything in this module runs in the client's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import NamedTuple

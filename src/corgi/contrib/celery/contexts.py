@@ -1,7 +1,5 @@
 """Separate context variables for each task. Celery's pools share them among the tasks of a thread or a process."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.contrib.celery import deferred

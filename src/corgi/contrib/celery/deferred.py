@@ -6,8 +6,6 @@
 4. The main process gives it to `PendingResults`, which acknowledges the task after the write.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ Celery fails the plain tasks in the rest of a chain. It omits the members of a g
 body of a chord to an enclosing chord.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

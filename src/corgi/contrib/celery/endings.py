@@ -1,7 +1,5 @@
 """Tasks that an operator, a limit or the death of their worker ends. Celery's hooks see them fail."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

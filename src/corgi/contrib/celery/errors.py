@@ -1,7 +1,5 @@
 """Corgi's errors as Kombu and Celery expect them. All of them can be pickled, and rebuilt from their `args`."""
 
-from __future__ import annotations
-
 from typing import Any, Self, override
 
 import kombu.exceptions

@@ -6,8 +6,6 @@ may have had no timer. The worker postpones that one, so that it waits in the cl
 Invariant: a task starts before its ETA only if its timer has fired, or an operator has ended its postponement.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from datetime import datetime

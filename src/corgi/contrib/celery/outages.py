@@ -1,7 +1,5 @@
 """How long calls wait for the cluster, and how they notice that it has been replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Celery keeps them in the prefork pool's semaphore, in the buckets of rate limits
 of the thread pool or the gevent pool stays there, and is skipped when its turn comes.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

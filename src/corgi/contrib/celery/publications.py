@@ -8,8 +8,6 @@ new is sent to a topic while an earlier message to it is overdue. A task's retry
 accept it while it refuses that message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The record's value is the message's body, unchanged. The task's name, id and pri
 own, so that traces can search them. The header ``kombu`` has the remaining headers and the properties, as JSON.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ the task by then. Here the task waits in the cluster, possibly for longer than a
 the broadcast also stores the revocation, and the worker that receives the due task looks it up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -4,8 +4,6 @@ Temporary queues have no bindings here, because nobody would remove them after a
 it has had such queues. Everything in this module runs in the client's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

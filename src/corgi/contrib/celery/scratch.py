@@ -4,8 +4,6 @@ Retention only removes what has been abandoned, such as the results of a chord w
 this module runs in the client's thread.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Celery's connection settings, translated to those of a Corgi client and to topic names."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ finished tasks would stay pending, and would run again once the session ends. On
 starts without waiting, which is where batches matter.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import wraps

@@ -3,8 +3,6 @@
 A task in the client's thread fills each source's buffer and signals a `Waker`. The consumer's thread empties it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

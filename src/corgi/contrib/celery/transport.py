@@ -1,7 +1,5 @@
 """The Kombu transport. All connections of a process share one Corgi client, which reconnects on its own."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

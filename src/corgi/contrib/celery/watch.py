@@ -1,7 +1,5 @@
 """Following the values of many keys in a result store, from a synchronous caller."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ Celery gives a transport no way to learn why a task failed, so the worker's `Req
 reports it, and that reports when it starts. Tasks from other brokers are not affected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The task backend. It writes a task's status before the task, so that ``get_result`` finds waiting tasks too."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

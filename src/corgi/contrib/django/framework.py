@@ -3,8 +3,6 @@
 The backport is used on older releases, and if it is listed in ``INSTALLED_APPS``.
 """
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from typing import Any

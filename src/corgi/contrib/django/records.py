@@ -1,7 +1,5 @@
 """The JSON form of a task and its status. The task's message and each version of its result have this form."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from typing import Any

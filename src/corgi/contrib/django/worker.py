@@ -3,8 +3,6 @@
 Invariant: a task is acknowledged only after its final status is stored. The backend waits out an outage for that.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

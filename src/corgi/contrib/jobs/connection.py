@@ -1,7 +1,5 @@
 """The client of an adapter, which also waits through outages and has a second connection for retries."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

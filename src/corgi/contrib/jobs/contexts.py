@@ -1,7 +1,5 @@
 """A fresh copy of the context variables for each task of a synchronous framework."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

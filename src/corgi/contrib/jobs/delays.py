@@ -10,8 +10,6 @@ because the cluster forgets a timer soon after it has fired. A task must wait lo
 A sender that may not consume the queue searches only its messages. It repeats a pending timer, which has no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -9,8 +9,6 @@ The start mark of a task whose worker has died arrives in the same way (see ``st
 Invariant: a notice is acknowledged only after its outcome is stored, or once it is known that the job has not ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -15,8 +15,6 @@ It hears three things from the cluster.
   unless it has one. It then calls the signals or the middleware of a failed task.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi import Corgi, CorgiError, Received, Settlement

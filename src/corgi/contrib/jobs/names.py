@@ -4,8 +4,6 @@ A queue's topic is ``PREFIX.QUEUE``, and an adapter's other topics are ``PREFIX-
 different queues never share a topic.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The worker options that the adapters for Celery, Django, Dramatiq and Taskiq all take."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from corgi._internal import between, session_milliseconds

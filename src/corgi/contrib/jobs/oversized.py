@@ -1,7 +1,5 @@
 """Shorter forms of a task's error, for an outcome that exceeds the limit of its topic."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from corgi import CorgiError

@@ -4,8 +4,6 @@ Invariant: a task is acknowledged only after its result is stored. Until then it
 limit bounds the number of pending results, and a worker that dies leaves their tasks to be run again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

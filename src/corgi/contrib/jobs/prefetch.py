@@ -5,8 +5,6 @@ So it may hold as many tasks as it has finished in the last `WINDOW_S`. When the
 and the worker returns the tasks beyond it, so that other workers get them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ instance, so that would end the parent's sessions. Each use compares the process
 Python's hooks: uWSGI forks in C.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

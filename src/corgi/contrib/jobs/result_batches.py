@@ -3,8 +3,6 @@
 A batch is only a shortcut. A result that it fails to store is stored alone, with the errors and retries of any write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Each value carries its own expiry time, which readers check. The topic's retenti
 if an application keeps results longer, and never lowered, because other applications may share the topic.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Each request to the cluster is a replicated write, regardless of its size. So an
 waits briefly for others, unless the worker is about to run out of prefetched tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

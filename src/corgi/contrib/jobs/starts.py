@@ -12,8 +12,6 @@ If the worker's session ends before step 3, another worker receives the mark, fa
 A task that ends within `GRACE_S` is just acknowledged. Everything but `Start.finish` runs in the client's thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """Sources of access tokens as keys, by which clients and connection pools are shared."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Topics that are created on first use. A topic that exists keeps its settings, so operators can create it first."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ An application's call fails within seconds if the cluster is unavailable. A work
 to store a result or a retry, because giving up would lose or repeat a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import reprlib

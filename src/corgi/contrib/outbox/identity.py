@@ -9,8 +9,6 @@ message also names the *boot* of its database's server, and a relay decides only
 been connected to. It thus follows its database through a restart or a failover, which a copy's relay never does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from hashlib import sha256

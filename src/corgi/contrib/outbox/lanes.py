@@ -3,8 +3,6 @@
 Invariant: a lane has at most one task, which starts at its oldest unsent row and ends at the first failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """The requests of an outbox to the cluster: preparing the message of a row, and committing it."""
 
-from __future__ import annotations
-
 import logging
 
 from corgi import Corgi, CorgiError

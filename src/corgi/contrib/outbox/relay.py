@@ -4,8 +4,6 @@ Any number of relays can serve one table without a lock. The cluster commits a p
 commits a message only after the earlier ones of its lane. Sending does not depend on the cluster's checks, which end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

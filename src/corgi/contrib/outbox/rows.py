@@ -1,7 +1,5 @@
 """The rows of an outbox, and the interface of the table that stores them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 from uuid import uuid4

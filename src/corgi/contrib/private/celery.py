@@ -1,7 +1,5 @@
 """The private attributes of Celery that the result backend and the worker use."""
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Callable

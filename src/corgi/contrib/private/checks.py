@@ -1,7 +1,5 @@
 """The error for a library that lacks a private attribute, or a local variable that is read from the call stack."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The private attributes of Django's task framework, and of its backport, that the backend uses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.contrib.private.checks import require

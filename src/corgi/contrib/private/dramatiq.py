@@ -1,7 +1,5 @@
 """The private attributes of Dramatiq that the broker and the result backend use."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, override
 

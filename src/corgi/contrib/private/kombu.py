@@ -1,7 +1,5 @@
 """The private attributes of Kombu that a Celery worker uses."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

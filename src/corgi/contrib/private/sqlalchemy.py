@@ -1,7 +1,5 @@
 """The private attributes of SQLAlchemy that the outboxes use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from operator import attrgetter

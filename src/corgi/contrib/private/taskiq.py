@@ -1,7 +1,5 @@
 """Facts about a Taskiq worker that only the call stack and a private attribute of Python's executors give."""
 
-from __future__ import annotations
-
 import inspect
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

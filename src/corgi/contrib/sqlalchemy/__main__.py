@@ -1,7 +1,5 @@
 """``python -m corgi.contrib.sqlalchemy``: the status of a stored outbox, a relay, or an operator's confirmation."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -12,8 +12,6 @@ reveals a partly committed batch, also after a crash. The mark is the owner epoc
 Any transactional database that SQLAlchemy supports should work; SQLite, PostgreSQL and MariaDB are tested.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """Transactions that stay atomic on an engine that commits each statement, and with a handler that calls `commit`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

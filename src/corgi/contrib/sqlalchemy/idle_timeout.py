@@ -1,7 +1,5 @@
 """The database's limit on idle time within a transaction, which releases the locks of a frozen consumer."""
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack, closing
 from typing import Any

@@ -12,8 +12,6 @@ Slow transactions of two partitions that share a row would repeat these steps fo
 of the other's ordinary transaction. So with each further timeout of a message, step 2 is repeated for longer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -4,8 +4,6 @@ They are apart from the checkpoint table, which earlier releases have created an
 create or use one gets a warning, and no protection.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The table of an outbox, and its statements. They take a synchronous connection, also under asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

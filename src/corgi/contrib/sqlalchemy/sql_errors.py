@@ -4,8 +4,6 @@ Drivers disagree about exception classes. A deadlock is a `ProgrammingError` in 
 is an `OperationalError` in PyMySQL. The server's code therefore decides, and the class only if the code is not listed.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 

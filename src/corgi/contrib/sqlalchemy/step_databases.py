@@ -1,7 +1,5 @@
 """SQLAlchemy's engines and session factories, as the databases of ``job.transaction``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The table of a stored outbox. Its methods take a synchronous connection, also under asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

@@ -6,8 +6,6 @@ Invariant: a flush without them loses no change. It forgets the history of each 
 object also waits if only its own relationship records a link to one that waits.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ valid if no entry between the base and the claim names one of its rows. That doe
 stays valid through a failover, until those entries are deleted.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, contextmanager

@@ -3,8 +3,6 @@
 Lanes only divide the work: two that overlap, as after a change of the partitions, are as safe as two relays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -7,8 +7,6 @@ the mark has the time of that claim.
 Invariant: no row is sent under a mark that is older than its topic's results, because it may have been sent before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

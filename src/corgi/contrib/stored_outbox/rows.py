@@ -16,8 +16,6 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 The lowest IDs belong to ``job.transaction`` (``client/flows/replay/checkpoint_rows``).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sending one run: the steps of the protocol, and the handling of refused rows."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ Each public method is one transaction at READ COMMITTED. One that writes starts 
 wait for the lock after a read. Only integers and the table's quoted name are formatted into a statement.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256

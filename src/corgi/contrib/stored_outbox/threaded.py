@@ -4,8 +4,6 @@ The relay runs in the client's event loop, and a thread of the application runs 
 them with a blocking call of the client, which also works under gevent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Reads from a chunk. Its batches have their final offsets, so consecutive ones are sent as one slice."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import sub
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Invariant: ``next_offset`` moves past filtered batches and past the gaps that de
 makes progress.
 """
 
-from __future__ import annotations
-
 import struct
 
 from corgi.base.batches.batch import (

@@ -1,7 +1,5 @@
 """Limits on delivery. Sizes are in bytes and times in seconds, unless the name has another unit."""
 
-from __future__ import annotations
-
 from corgi.base.limits import (
     CLIENT_OUTPUT_HIGH,
     CLIENT_OUTPUT_LOW,

@@ -1,7 +1,5 @@
 """One partition of a long poll, and its answer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

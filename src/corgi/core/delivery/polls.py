@@ -7,8 +7,6 @@ runs. It waits for a disk read only if it has nothing else to return.
 A poll with a watchlist is not indexed itself. Its watchlist is, and adds partitions to it as they change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, NamedTuple

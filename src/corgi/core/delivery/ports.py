@@ -3,8 +3,6 @@
 The state machine and the node implement them, so delivery depends on neither consensus nor storage layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The registry of a node's push subscriptions, and the events that wake or end them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

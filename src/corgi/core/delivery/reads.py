@@ -5,8 +5,6 @@ limit, so a reader always makes progress. The first 16 bytes of each batch are r
 epoch are assigned only at apply. Those in a chunk already have both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

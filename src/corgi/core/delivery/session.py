@@ -17,8 +17,6 @@ window of W bytes costs one grant per W/2 bytes. One Credit message carries the 
 Invariant: only whole, applied batches are pushed, each once and in offset order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ Invariant: every run of a job spends budget, so an iteration always ends. A job 
 reports more work without any progress fails, and the schedule charges the other runs that achieve nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol

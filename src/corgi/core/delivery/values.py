@@ -10,8 +10,6 @@ ahead into that cache. Objects have a cache and limits of their own, so a slow s
 Invariant: memory use is at most COLD_BYTES_MAX, plus one value per tail reader, plus COLD_CACHE_BYTES.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial

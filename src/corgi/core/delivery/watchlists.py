@@ -6,8 +6,6 @@ next poll, or *quiet*. A quiet partition costs nothing until its log changes, wh
 Invariant: while a request is pending, ``parts`` has the part of each active watch, in the same order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -8,8 +8,6 @@ Invariant: of two rumours about a member, the higher incarnation wins, then the 
 raises its incarnation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import ceil, log2
 from typing import NamedTuple

@@ -7,8 +7,6 @@ As in Lifeguard's local health aware probe, a member with a slow network or even
 accuses others. While its probes fail for apparently local reasons, it probes less often and waits longer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass

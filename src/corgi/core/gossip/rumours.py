@@ -5,8 +5,6 @@ first. Pings and ACKs are always sent. Their size is charged to a token bucket, 
 remains.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from corgi.base.cluster.gossip import NOBODY, RUMOURS_MAX, Rumour, Status

@@ -5,8 +5,6 @@ in Lifeguard's local health aware suspicion, the timeout starts long, because a 
 Each independent confirmation shortens it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import log, log2
 

@@ -5,8 +5,6 @@ corruption. All integers are big-endian. Every checksum after the segment header
 salt, so neither the old contents of a recycled file nor a payload that imitates the format can pass as a batch.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

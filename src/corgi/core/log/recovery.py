@@ -15,8 +15,6 @@ inconsistency that corruption cannot explain, such as an intact header that cont
 "log-damaged".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

@@ -5,8 +5,6 @@ imitate, because it is seeded with the segment's salt. ``log.recovery`` interpre
 the range belongs to a returned record or a reported hole.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ After a corrupt record header it reads the rest of the batch at once, and after 
 segment. Invariant: every batch, record and payload is either verified or inside a reported hole.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator
 

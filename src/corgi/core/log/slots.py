@@ -7,8 +7,6 @@ wherever it is stored. Old blocks with few live slots are dropped. Those slots m
 Invariant: the values reported to ``space`` are exactly those with a positive count and a known position.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

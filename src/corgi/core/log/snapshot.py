@@ -5,8 +5,6 @@ positions of slots in the node's log, are defined here. A file is complete if an
 count.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 import sys

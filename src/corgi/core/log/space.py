@@ -4,8 +4,6 @@ A value is live while an index refers to a batch in it. The slot tables (``log.s
 value that becomes live, dies or moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.errors import check

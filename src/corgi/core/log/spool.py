@@ -6,8 +6,6 @@ The checksum covers the cluster id, the frame's file offset and the body, so nei
 embedded in a message passes as valid. The contents do not identify the node, so any node can drain a file.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Sequence

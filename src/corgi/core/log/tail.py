@@ -3,8 +3,6 @@
 Each node has one cache for all groups, bounded in bytes, with FIFO eviction. Evicted values are read from the log.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from corgi.base.cluster.command import Buffer

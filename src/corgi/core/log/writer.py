@@ -13,8 +13,6 @@ Invariants:
   contain only lazy records.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

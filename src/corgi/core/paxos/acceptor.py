@@ -9,8 +9,6 @@ Invariants (Lamport, "Paxos Made Simple", section 2.2):
 The disk preserves the order of ``persist`` calls, so a durable promise implies that all earlier votes are durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.base.cluster.command import Buffer

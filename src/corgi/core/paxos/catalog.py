@@ -1,7 +1,5 @@
 """All messages between nodes by their frame type, and the version of that protocol."""
 
-from __future__ import annotations
-
 from corgi.base.levels import NEWEST, PEER_VERSIONS
 from corgi.core.paxos.messages import (
     Accept,

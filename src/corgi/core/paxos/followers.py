@@ -16,8 +16,6 @@ A link loses nothing while it is up, but a follower may drop an Accept. So a slo
 backoff, only once the byte counts show that neither it nor the vote is on the way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -15,8 +15,6 @@ Invariants: a state is durable before it is shown. A disk adopts one incarnation
 incarnation is proposed while any member's disk has one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The interface through which a Paxos replica uses its node."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from corgi.base.cluster.command import Buffer

@@ -3,8 +3,6 @@
 Both belong to one ballot and are discarded with it. Neither deals with takeover timing, forwarding or the disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, override
 

@@ -4,8 +4,6 @@ The view may be stale, since only a quorum knows the leader. It affects only com
 never safety.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import Ballot, GroupId, NodeId
 from corgi.core.paxos.host import Host
 from corgi.core.paxos.messages import Prepare

@@ -6,8 +6,6 @@ value is fetched from a peer that knows it is chosen. Slots are applied in order
 A value is requested only when its Accept cannot be on the way any more, and one request is outstanding at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import Buffer, check_value, same_bytes

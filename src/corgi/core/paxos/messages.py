@@ -4,8 +4,6 @@ Each is a msgpack array in the frame header. Values follow as the raw payload. P
 fields may only be appended, and need a default.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 import msgspec

@@ -4,8 +4,6 @@ They carry handshakes, heartbeats, gossip, metadata, queries, repairs, snapshots
 ``core/paxos/messages`` apply to them too.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, ClassVar
 

@@ -4,8 +4,6 @@ This module connects the phase state in ``leader`` to the acceptor, the learner 
 ``takeover`` decide when to attempt leadership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base.cluster.command import Buffer

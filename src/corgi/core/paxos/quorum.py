@@ -3,8 +3,6 @@
 Votes are bit masks over member indexes, so counting is one instruction and duplicate votes count once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base.errors import check

@@ -3,8 +3,6 @@
 The rules of ``core/paxos/messages`` apply to them too.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -13,8 +13,6 @@ Takeover on write:
 4. If that acceptor loses the leader a moment later, it answers the Prepare that it declined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.cluster.command import Buffer, check_value, same_bytes

@@ -1,7 +1,5 @@
 """Takeover timing: delay by rank in the order of succession, jitter, and backoff between duelling proposers."""
 
-from __future__ import annotations
-
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import RANK_DELAY_S
 from corgi.core.paxos.host import Host

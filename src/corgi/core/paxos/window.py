@@ -9,8 +9,6 @@ then the rate of completion times the delay that is acceptable:
 A limit that is not used stays as it is. So a fast link pays for its first measurements once, and not after each pause.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.ids import Slot

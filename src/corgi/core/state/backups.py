@@ -3,8 +3,6 @@
 Invariant: a cut is ``sealed`` only if its second barrier was applied in the slot directly after its first.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import msgspec

@@ -4,8 +4,6 @@ Each is a msgpack array, and fields are only ever added at the end. Types and ra
 does not decode gives an error outcome, the same on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from functools import partial

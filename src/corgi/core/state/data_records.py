@@ -1,7 +1,5 @@
 """Records of DATA commands: state changes that take effect together with the command's appends, or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from functools import partial

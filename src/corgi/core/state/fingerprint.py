@@ -6,8 +6,6 @@ resulting state is the same. It takes time proportional to the size of the state
 Invariant: every field is included unless it is listed here, so new fields are covered automatically.
 """
 
-from __future__ import annotations
-
 from array import array
 from hashlib import blake2b
 

@@ -3,8 +3,6 @@
 Invariant: a rejected batch changes nothing, and ``roll_back`` undoes exactly the changes made since ``recording``.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

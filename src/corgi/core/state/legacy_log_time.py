@@ -1,7 +1,5 @@
 """The rule of the LOG_TIME command. Below ``levels.ELAPSED_TIME``, the times in every table are log times."""
 
-from __future__ import annotations
-
 from corgi.base.ids import Elapsed
 from corgi.core.state.group_state import GroupState
 from corgi.core.state.retry_horizon import RetryHorizon

@@ -9,8 +9,6 @@ has one command per Paxos group, and a sequence break in one partition must not 
 Invariant: a refused command changes nothing, except that its outcome is recorded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ restart of the node ends its earlier origins.
 Invariant: a Paxos group applies at most one command per origin and counter.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.ids import Offset, Origin

@@ -9,8 +9,6 @@ The layout is part of the snapshot format: the bucket of an id follows from its 
 Invariant: a bucket is replaced, never changed in place, so a copy of the list of buckets is a consistent snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Sequence
 from itertools import zip_longest
 from typing import NamedTuple

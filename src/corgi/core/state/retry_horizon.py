@@ -12,8 +12,6 @@ Time is therefore also counted in ticks, and a gap of any length is one tick. A 
 REPEAT_S, even if two of its ticks were steps.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.limits import REPEAT_S

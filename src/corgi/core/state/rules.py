@@ -5,8 +5,6 @@ record in the log, never just by being installed. Details are fixed strings of o
 are identical on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -6,8 +6,6 @@ not be equal on all replicas. A replica restored from a level 1 snapshot knows o
 Invariant: both slots and times increase from mark to mark.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import pairwise

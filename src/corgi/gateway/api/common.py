@@ -1,7 +1,5 @@
 """Parameters and helpers that the handlers share."""
 
-from __future__ import annotations
-
 import base64
 from bisect import bisect_right
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Consuming topics with queues in a consumer group: by long poll, server-sent events or WebSocket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Administration of delayed messages, deduplication IDs and recurring schedules."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

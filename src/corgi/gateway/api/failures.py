@@ -1,7 +1,5 @@
 """The routes for dead letters and message traces."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated, Literal
 

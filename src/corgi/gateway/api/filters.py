@@ -1,7 +1,5 @@
 """The filters of consumer groups."""
 
-from __future__ import annotations
-
 import msgspec
 from litestar import delete, get, put
 from litestar.params import JSONBody

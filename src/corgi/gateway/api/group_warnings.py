@@ -1,7 +1,5 @@
 """The response header that warns about tasks that get no result."""
 
-from __future__ import annotations
-
 from litestar.types import ASGIApp, Message, Receive, Scope, Send
 
 from corgi._internal import group_warnings_to

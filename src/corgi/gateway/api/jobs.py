@@ -1,7 +1,5 @@
 """Listing and steering single jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The cluster's health and its nodes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Publishing one message or a batch."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections.abc import Iterator, Sequence

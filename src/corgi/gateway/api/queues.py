@@ -1,7 +1,5 @@
 """Inspection and control of queues."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

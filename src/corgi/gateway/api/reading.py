@@ -1,7 +1,5 @@
 """Reading a topic without a consumer group: pages with long polling, and server-sent events."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The HTTP request headers that become message headers. Credentials never do."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Iterable, Sequence
 

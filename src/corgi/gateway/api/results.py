@@ -1,7 +1,5 @@
 """Submitting jobs, requests and batches, and waiting for their outcomes. A job's URL works on any gateway."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The routes of the API."""
 
-from __future__ import annotations
-
 from litestar import Router
 
 from corgi.gateway.api import (

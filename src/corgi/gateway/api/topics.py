@@ -1,7 +1,5 @@
 """Administration of topics and consumer groups."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any, Literal
 

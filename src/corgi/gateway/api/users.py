@@ -1,7 +1,5 @@
 """Administration of users and tokens."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

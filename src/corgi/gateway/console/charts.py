@@ -1,7 +1,5 @@
 """The geometry of the SVG charts. Coordinates run from 0 to 100 on both axes, so that a chart fits any size."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise

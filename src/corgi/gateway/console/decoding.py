@@ -1,7 +1,5 @@
 """The decoded keys and values of one page, and the search in them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """CSV files of messages. No cell can be taken for a formula by a spreadsheet."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import AsyncIterable, AsyncIterator

@@ -1,7 +1,5 @@
 """Cached results of cluster queries, so that a page never waits long for a large or unavailable cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

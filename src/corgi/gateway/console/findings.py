@@ -1,7 +1,5 @@
 """Problems of the cluster and its consumer groups, each with a remedy, for the Overview page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

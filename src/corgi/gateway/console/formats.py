@@ -1,7 +1,5 @@
 """Formatting of numbers, times and untrusted text for pages."""
 
-from __future__ import annotations
-
 import re
 import time
 from urllib.parse import quote, urlencode

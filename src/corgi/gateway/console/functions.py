@@ -1,7 +1,5 @@
 """Which topics are the queues of functions. The cluster stores no apps: a function is a queue ``APP.FUNCTION``."""
 
-from __future__ import annotations
-
 from corgi import TopicDescription
 from corgi._internal import is_function_of
 from corgi.base.jobs.job_results import GROUP_DEFAULT

@@ -1,7 +1,5 @@
 """One message's trace, arranged as a timeline per consumer group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A consumer group's lag in seconds, its history, and the diagnosis that the two give."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi import GroupDescription, Lateness, OldestMessage, QueueStats

@@ -4,8 +4,6 @@ Each letter is read once, and takes 16 bytes. Whether it is still unresolved com
 redrive, so actions of other gateways and of the command line show up without reading anything again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from array import array

@@ -1,7 +1,5 @@
 """The pages that begin and end a session: with a local user's password, or with an identity provider."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

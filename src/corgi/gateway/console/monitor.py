@@ -4,8 +4,6 @@ The gateway has no rights of its own, so each caller's data is sampled with that
 nobody else. Sampling starts with the caller's first page, and ends after ``IDLE_S`` without one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

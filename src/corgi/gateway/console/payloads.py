@@ -1,7 +1,5 @@
 """Display of message values as JSON, text or hex, and of task messages by name and arguments."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The counts of a consumer group's jobs, as far as the viewer may see them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The template environment. Every value is escaped, and its invisible characters are made visible."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from functools import cache

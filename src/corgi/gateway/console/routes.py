@@ -1,7 +1,5 @@
 """The console's HTTP layer: sessions, CSRF tokens, security headers, static files and error pages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """The bounded in-memory history behind the charts."""
 
-from __future__ import annotations
-
 from array import array
 
 Point = tuple[float, float]  # Unix time, value

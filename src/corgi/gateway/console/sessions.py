@@ -1,7 +1,5 @@
 """Logins and CSRF tokens. A session is a short-lived token of the cluster, so it works with any gateway process."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

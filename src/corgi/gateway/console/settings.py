@@ -1,7 +1,5 @@
 """Topic settings as the console shows and accepts them. Those in milliseconds are durations here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi._internal import is_duration, setting_text

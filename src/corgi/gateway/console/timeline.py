@@ -1,7 +1,5 @@
 """The positions of a flow's steps on a common time axis."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The request that a page receives, and the results that it can return. Pages do not depend on the web framework."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ therefore gets only the structure. A value outside the range of its logical type
 invalid logical type is ignored, as the Avro specification requires.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Iterable, Mapping

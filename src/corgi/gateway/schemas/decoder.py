@@ -4,8 +4,6 @@ Anyone who may publish chooses the bytes. In a worker they can cost only bounded
 affects one message.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

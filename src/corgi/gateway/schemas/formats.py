@@ -3,8 +3,6 @@
 A few bytes can make these libraries work for hours or overflow the stack, so only ``schemas.worker`` calls this module.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import json

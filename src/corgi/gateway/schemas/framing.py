@@ -3,8 +3,6 @@
 a zero byte | schema ID, a big-endian u32 | for Protobuf: message indexes | the encoded data
 """
 
-from __future__ import annotations
-
 from typing import IO
 
 import msgspec

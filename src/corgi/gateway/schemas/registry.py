@@ -3,8 +3,6 @@
 It follows no redirects, so credentials go only to the configured host. No error contains them.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import time

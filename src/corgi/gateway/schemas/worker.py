@@ -3,8 +3,6 @@
 The system ends it when one message exceeds its CPU time, because compiled code cannot be interrupted in another way.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The actions that create, list, change, purge and delete queues."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from time import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Queue attributes: their validation, and their conversion to and from topic settings."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The rules that all batch actions share, and their partial failures."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

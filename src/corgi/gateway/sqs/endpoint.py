@@ -3,8 +3,6 @@
 The requests bypass the web framework, because the action is not in the path, and because they are a hot path.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """SQS errors. SDKs select their exception by the code, so the names, codes and statuses are those of AWS's model."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from corgi.base.errors import CorgiError

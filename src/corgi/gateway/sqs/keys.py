@@ -7,8 +7,6 @@ stay those of the token.
 A key file has one gateway key per line, as 64 hex digits. The last one issues access keys, and all of them verify.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import re

@@ -7,8 +7,6 @@ They are the first of these:
 3. None. SDKs insist on signing, so other credentials count as anonymous, and the cluster decides whether that suffices.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from time import time

@@ -9,8 +9,6 @@ A message that has no source queue is skipped. It stays leased until the task en
 Invariant: a message is deleted only after its copy is stored, and a repeated copy has the same deduplication ID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

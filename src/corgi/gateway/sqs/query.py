@@ -3,8 +3,6 @@
 Both are converted from and to the members of the JSON protocol. Lists and maps are flattened, under singular names.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Iterator, Mapping

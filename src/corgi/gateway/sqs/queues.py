@@ -4,8 +4,6 @@ A queue is a topic with queues that deletes what the consumer group ``sqs`` has 
 enforce are topic settings. Each other attribute, and each tag, is a label of its own, so changes do not conflict.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple

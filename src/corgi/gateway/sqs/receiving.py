@@ -1,7 +1,5 @@
 """ReceiveMessage, and the actions on receipt handles. A visibility timeout is a timed lease."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import time
 

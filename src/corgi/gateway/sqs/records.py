@@ -4,8 +4,6 @@ A message from another producer needs none of the headers below. Its text header
 others Binary ones.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Mapping, Sequence

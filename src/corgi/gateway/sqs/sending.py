@@ -1,7 +1,5 @@
 """SendMessage and SendMessageBatch. A response is sent once its messages are durable."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The requests of the SQS API, with the members of AWS's service model. Unknown members are ignored, as AWS does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

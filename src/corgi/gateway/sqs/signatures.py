@@ -3,8 +3,6 @@
 See "Create a signed AWS API request" in the IAM User Guide. The body is always hashed, as AWS does for SQS.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A stream is a unit of ordering: one partition or one key. The items of a stream must be unique.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple

@@ -8,8 +8,6 @@ Each run measures throughput on a backlog, and then the latency of messages publ
 time to the start of their handler. Messages of the blocked key are not counted, but must all arrive at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

@@ -4,8 +4,6 @@
 The value axis starts at 0, so that small differences are not exaggerated.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from html import escape

@@ -5,8 +5,6 @@
 It writes a line once attached, one byte per message if ANSWER is 1, and finally a line of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Benchmark of delayed messages: their lateness, and whether any is early, duplicated or lost."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

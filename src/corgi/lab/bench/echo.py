@@ -4,8 +4,6 @@ Each value carries its due time on the monotonic clock, which all processes of a
 therefore increases the latency instead of omitting samples. With rate 0, one message is in flight at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -8,8 +8,6 @@ The phases come from the logs of the surviving nodes, which share this process's
 connection close → Prepare sent → majority of promises → new leader's first accept durable → client acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -5,8 +5,6 @@ Leadership changes are read from the nodes' logs, which share this process's clo
 counted separately, because it may be correct for those to move.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

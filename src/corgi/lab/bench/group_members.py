@@ -7,8 +7,6 @@ name} return {}. {"report": null} returns the batches consumed since the last su
 offset, last offset, longest wait in ms, name, monotonic time]], "gained": units}. The process exits when stdin closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ Each benchmark starts its own clusters of local processes, with three replicas p
 read from /proc. Clusters of different sizes receive the same messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

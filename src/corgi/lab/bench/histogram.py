@@ -4,8 +4,6 @@ Like Gil Tene's HdrHistogram, it has 128 equal buckets per power of two of micro
 processes are merged by adding their counts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

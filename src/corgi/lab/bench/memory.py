@@ -4,8 +4,6 @@ It reads the resident size of local processes from /proc, so it includes the int
 how quickly the kernel closes a killed node's connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

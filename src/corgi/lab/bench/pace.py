@@ -1,7 +1,5 @@
 """A fixed-rate schedule in which a late event does not delay the later ones."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

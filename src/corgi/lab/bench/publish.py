@@ -1,7 +1,5 @@
 """Benchmark of publish latency, with one message in flight at a time."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Any

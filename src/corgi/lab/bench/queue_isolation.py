@@ -1,7 +1,5 @@
 """Benchmarks of whether one queue's cost depends on the others. Each compares two cases within one run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -4,8 +4,6 @@ It measures publish throughput, memory per queue, time to a queue's first messag
 and the effect of always-failing queues and of one very long queue on the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -6,8 +6,6 @@ pause is the longest delay of one of its messages in that step, from its due tim
 be unaffected: its delivery session is not restarted and its owner epoch does not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

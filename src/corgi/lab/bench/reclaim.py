@@ -1,7 +1,5 @@
 """Benchmark of ``cleanup=settled``: the disk space left when all messages but one are acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

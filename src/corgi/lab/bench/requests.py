@@ -4,8 +4,6 @@ Each connection keeps one prebuilt Produce in flight and resends it after each r
 and the result reflects the node: its rate and its CPU time per request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -5,8 +5,6 @@ fixed rate, from their due time until a reader has the result. At-least-once and
 result and await it. An exactly-once handler returns it, and it is stored atomically with the checkpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ Runs come in back-to-back pairs of alternating order, so that machine noise affe
 of the pairs' ratios.
 """
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 from collections.abc import Sequence

@@ -5,8 +5,6 @@
 It writes a line once attached, and reads until it is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@
 It writes a line at the first message, and another with the seconds that it took to read COUNT messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ topic, and a consumer in another process reads them without committing. ``acks``
 consumers never receive a message before it is chosen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The cluster that a benchmark runs on: an existing one, or three local node processes. Also shared helpers."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import statistics

@@ -4,8 +4,6 @@ Values are distinct, incompressible and generated before timing starts. Encoding
 acknowledgements are timed. It uses the public SDK call selected by ``via``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

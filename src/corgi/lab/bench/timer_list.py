@@ -1,7 +1,5 @@
 """Benchmark of ``timers.list``: the time to its first page with few and with many pending timers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

@@ -1,7 +1,5 @@
 """The cost of TLS: two local clusters measured in turn, and a burst of simultaneous handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The latency of traces when the history is full."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Distinct, incompressible values for benchmarks, generated before timing starts."""
 
-from __future__ import annotations
-
 import random
 import struct
 

@@ -3,8 +3,6 @@
 The import takes a second of CPU time. On separate machines that would not affect other nodes, but here it would.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -7,8 +7,6 @@ record their history in the file PART. The process prints a line when it has sta
 finish and the process exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

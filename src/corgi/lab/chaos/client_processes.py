@@ -1,7 +1,5 @@
 """Supervision of a run's client processes: starts, kills and stops them, and records the groups' final offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

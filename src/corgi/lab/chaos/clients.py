@@ -4,8 +4,6 @@ Each client works until ``stop`` is set and then finishes its pending operations
 record their observations, which the history checks interpret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

@@ -3,8 +3,6 @@
 ``disks`` damages data folders, and ``faults`` defines the kinds of faults.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A child process controlled by JSON lines. It answers each command with a line, and exits with its parent."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The checks read the history back from its file, so ``corgi check`` gives the same verdicts later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -4,8 +4,6 @@ The functions navigate a log by its segment and batch headers alone. They draw f
 of the damage.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -3,8 +3,6 @@
 The SDK chooses the node that it reads from, so this module uses the native protocol directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator

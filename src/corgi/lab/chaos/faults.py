@@ -4,8 +4,6 @@ A fault affects one node or its links, for a time drawn from the seed. Only one 
 all other nodes vote, because no protocol survives the loss of a majority.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

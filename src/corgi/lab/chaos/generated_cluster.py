@@ -4,8 +4,6 @@ The files are not edited, so each node needs its own address, and therefore a ne
 command of the node's systemd unit, also after a lost disk. Only the data folder and the log format are overridden.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import ssl

@@ -1,7 +1,5 @@
 """Cluster health, as reported by the nodes to a client that bypasses the broken links."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

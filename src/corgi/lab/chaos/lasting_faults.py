@@ -3,8 +3,6 @@
 Those that need only a ``Breakable`` are applied from outside, so they work on any broker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The lasting faults as kinds of a chaos run, with the checks that the cluster routes around each of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

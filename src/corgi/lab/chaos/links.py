@@ -8,8 +8,6 @@ connections. It never changes, reorders or loses data within a connection.
 A direction can also be throttled, or stall each connection at its first large read, as a path with a wrong MTU does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

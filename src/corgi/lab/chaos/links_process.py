@@ -6,8 +6,6 @@ It prints the proxies' ports as one line of JSON. It then executes one command p
 arguments of Link.set}, "reset"}, and answers each with an empty line. It exits when stdin closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

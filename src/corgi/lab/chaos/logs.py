@@ -1,7 +1,5 @@
 """Events from the nodes' log files. All processes of a run share one monotonic clock."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path

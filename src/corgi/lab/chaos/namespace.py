@@ -4,8 +4,6 @@ The namespaces are anonymous and not mounted, so each exists only while a proces
 therefore leaves nothing over however it ends, and concurrent runs cannot interfere.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

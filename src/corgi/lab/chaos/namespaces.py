@@ -7,8 +7,6 @@ retransmits, backs off and resets as it does on a real faulty network.
 The conductor runs in an additional observer namespace, whose links never fail.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

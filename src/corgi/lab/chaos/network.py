@@ -1,7 +1,5 @@
 """The interface for injecting network faults, implemented by proxies and by namespaces."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 

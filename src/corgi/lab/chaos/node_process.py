@@ -9,8 +9,6 @@ Its log segments are small, so that a short run fills, seals and recycles many o
 startup and on each SIGURG from FILE with the suffix ``.disk``, as JSON with the fields of ``FaultSettings``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

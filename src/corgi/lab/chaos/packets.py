@@ -3,8 +3,6 @@
 The functions are pure. Truncated and non-IPv4 packets have no destination.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 

@@ -1,7 +1,5 @@
 """Faults that a chaos node applies to its own process: a descriptor leak, a full log pipe and a failing resolver."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

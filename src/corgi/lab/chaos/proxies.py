@@ -4,8 +4,6 @@ Each pair of nodes has one link, which the lower id dials, and clients have one 
 child process, ``links_process``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import cast, override

@@ -4,8 +4,6 @@ Delayed messages, including cancelled ones, are recorded as ordinary sends. Work
 members of any consumer group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import UTC, datetime, timedelta

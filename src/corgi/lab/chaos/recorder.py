@@ -1,7 +1,5 @@
 """The history writer of a client. It writes each operation when it ends, and unfinished ones as open on exit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Self
 

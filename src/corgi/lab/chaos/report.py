@@ -1,7 +1,5 @@
 """The figures of a run: verdicts, write gaps and rejoins for each kind of fault, and leadership changes."""
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from typing import Any, NamedTuple

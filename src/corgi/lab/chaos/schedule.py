@@ -4,8 +4,6 @@ The kinds take turns in random order, so a short run has many different ones and
 process faults are combined with a link fault.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ A route can refuse connections and break existing ones with resets, like a firew
 The switch is pure: it takes packets and times, and returns packets. It holds a bounded number of them.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ each with an empty line. It exits when stdin closes, and each namespace disappea
 The process itself runs in a namespace without devices, so it can reach only the ends.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

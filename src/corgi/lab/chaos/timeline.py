@@ -5,8 +5,6 @@ From top to bottom on one time axis, it shows acknowledgements per second, the f
 partition, and the leader of each Paxos group. It needs only a history, so it can draw third-party histories too.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict

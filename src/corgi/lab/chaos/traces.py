@@ -1,7 +1,5 @@
 """A final check that the traces of sampled messages show an outcome for every consumer group."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The base class of the chaos clients, their job description, and the identity of messages."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from abc import ABC, abstractmethod

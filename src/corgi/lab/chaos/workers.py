@@ -3,8 +3,6 @@
 A worker records each attempt before it acknowledges the message, so a kill cannot lose the record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

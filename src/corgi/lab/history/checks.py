@@ -4,8 +4,6 @@ A check is a deterministic function from a history to violations. It knows only 
 nodes. ``tests/history/test_history_checks.py`` has a bad history for each check.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

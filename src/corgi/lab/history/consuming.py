@@ -4,8 +4,6 @@ A group's checkpoint is recorded at the end of a run: an offset, the finished ra
 checkpoint **passes** a message if it marks the message as finished.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import pairwise

@@ -1,8 +1,6 @@
 """The JSON Lines format of histories: one struct for each type of line, and the encoder. ``loading`` reads the
 format."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec
@@ -151,7 +149,7 @@ class UnfinishedLine(Line, tag="unfinished", frozen=True, gc=False):
     detail: str
 
 
-type AnyLine = (
+AnyLine = (
     HistoryLine
     | SendLine
     | ReadLine

@@ -4,8 +4,6 @@ An invalid line is rejected with its number and a hint about the expected form; 
 iterable of byte lines and does no I/O.
 """
 
-from __future__ import annotations
-
 import difflib
 import gc
 from collections.abc import Callable, Iterable, Iterator

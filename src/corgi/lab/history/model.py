@@ -4,8 +4,6 @@ The model is independent of any broker. Times are seconds on one clock with an a
 form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, override

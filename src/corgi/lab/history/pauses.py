@@ -5,8 +5,6 @@ time. An unacknowledged publish waited at least until its producer gave up. Meas
 across all partitions would hide a single stalled partition.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from typing import NamedTuple

@@ -8,8 +8,6 @@ effect remain. An operation without a response may take effect at any later time
 The search is bounded. If it gives up, the register is reported as undecided, never as clean.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

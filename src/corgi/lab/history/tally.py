@@ -1,7 +1,5 @@
 """Counts of the cases that each check has judged or excused, which show whether a clean result means anything."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 

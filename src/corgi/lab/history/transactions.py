@@ -3,8 +3,6 @@
 They apply to ``read_committed`` readers. The values of a transaction must be unique in the history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.lab.history.model import BELOW_START, FAILED, NEVER, OK, History, Partition, Transaction, Value, Violation

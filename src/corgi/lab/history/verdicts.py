@@ -4,8 +4,6 @@ A check without any data is ``idle`` rather than clean. A check that gave up is 
 ``broken``. Only the first violations are kept, because a broken history may have a million.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import islice

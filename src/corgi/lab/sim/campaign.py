@@ -5,8 +5,6 @@ first line identifies the code and options, and each further line is one outcome
 seed runs again. A journal from other code or options is refused, because its outcomes do not apply.
 """
 
-from __future__ import annotations
-
 import hashlib
 import multiprocessing
 import multiprocessing.connection

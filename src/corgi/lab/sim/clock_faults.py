@@ -4,8 +4,6 @@ A fixed minority of the nodes has unreliable clocks, which may stay wrong to the
 all clocks, as every fault does on a single node. Those end when the run heals, unless the error is too small to notice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """The simulated cluster: its computers and links, and the operations and failures that affect them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

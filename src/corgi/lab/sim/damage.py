@@ -4,8 +4,6 @@ The module scans the disks as a restart would, so it knows their contents and an
 the last batch of a log, because that cannot be distinguished from a torn write.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Faults that replace a leader which stays alive, so that it has commands pending when it learns of its successor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """The ``DerivedFiles`` port of a simulated process. A crash loses, truncates or corrupts any of the files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import override

@@ -5,8 +5,6 @@ may be kept, lost, or torn at a sector. After a failed sync the data stays reada
 is written again. A disk can also be full, wiped, truncated, or restored from an older image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random

@@ -5,8 +5,6 @@ unplugged, and returns after a while. Any set of disks can therefore be missing,
 first node that decides to rejoin does lose its disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.cluster.incarnation import FoundingState, Incarnation

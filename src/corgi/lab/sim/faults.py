@@ -4,8 +4,6 @@ Each fault schedules its own end, and ``heal`` ends all of them. At most one dis
 another node is absent, because no protocol survives the permanent loss of a majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import combinations, permutations

@@ -1,7 +1,5 @@
 """The view that simulated storage has of the process that uses it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

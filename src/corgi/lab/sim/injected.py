@@ -1,7 +1,5 @@
 """Exceptions that stand for bugs. A simulated node contains these, and any other exception fails the run."""
 
-from __future__ import annotations
-
 
 class InjectedError(Exception):
     """An exception that a fault or a test has raised on purpose."""

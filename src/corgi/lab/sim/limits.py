@@ -4,8 +4,6 @@ A run replaces a random subset of the module constants listed here with tiny val
 The product must therefore read these constants at call time, and must be correct for any of the listed values.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

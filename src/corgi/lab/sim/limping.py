@@ -1,7 +1,5 @@
 """Faults that leave a node running and last until they are ended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

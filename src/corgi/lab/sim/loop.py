@@ -8,8 +8,6 @@ The loop has no sockets or threads; the shell provides the links. Tasks have seq
 them in sets. Invariant: the order of callbacks depends only on the world.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

@@ -13,8 +13,6 @@ must keep bounded. A ``Defect`` affects only the data of one direction, so heart
 Messages travel as objects and payloads as bytes. Neither may be mutated.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import log
 

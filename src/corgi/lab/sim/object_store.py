@@ -4,8 +4,7 @@ A request takes effect between its start and its answer, even if the process has
 effect, also after its answer.
 """
 
-from __future__ import annotations
-
+import builtins
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -132,7 +131,7 @@ class SimObjectStore:
     def replace(self, name: str, old: bytes | None, new: bytes, done: Callable[[bool | CorgiError], None]) -> None:
         self._request("replace", name, lambda store: store.replace(name, old, new), done)
 
-    def list(self, folder: str, done: Callable[[list[Listed] | CorgiError], None]) -> None:
+    def list(self, folder: str, done: Callable[[builtins.list[Listed] | CorgiError], None]) -> None:
         self._request("list", folder, lambda store: store.listing(folder), done)
 
     def delete(self, name: str, done: Callable[[CorgiError | None], None]) -> None:

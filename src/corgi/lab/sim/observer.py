@@ -3,8 +3,6 @@
 It reads the simulated hardware and which nodes vote, but never a node's idea of the time. It changes nothing.
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 from corgi.lab.sim.checks.true_time import Error, Periods, Span, agreed_error

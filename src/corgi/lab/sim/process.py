@@ -5,8 +5,6 @@ passed to the node, which is advanced and flushed once if it needs that. A kille
 more. A paused one finds the accumulated events when it resumes.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Nodes are added to and removed from Paxos groups one at a time, keeping at least
 down or partitioned. Leaders refuse changes that are not possible at the moment.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.lab.sim.cluster import Cluster

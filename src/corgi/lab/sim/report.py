@@ -4,8 +4,6 @@ There are four short excerpts: the faults, the messages about the affected slot,
 events overall. History checks run only at the end, so their excerpts end at the time of the offending operation.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterable, Iterator
 

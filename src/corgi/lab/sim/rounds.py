@@ -1,7 +1,5 @@
 """The messages in a peer frame, for the checks, which judge each Accept and each vote on its own."""
 
-from __future__ import annotations
-
 from corgi.base.cluster.command import Buffer
 from corgi.core.paxos.messages import PeerMessage, Round
 

@@ -1,7 +1,5 @@
 """A simulated run: inject faults, heal, let every operation end, and check that the replicas are equal."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import logging

@@ -3,8 +3,6 @@
 A committed snapshot survives kills and power losses. An unfinished one is lost with its process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from corgi.base.cluster.command import Buffer

@@ -1,7 +1,5 @@
 """The SpoolFiles port of a simulated process. A write that a crash interrupts is lost, torn or kept."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.errors import CorgiError

@@ -4,8 +4,6 @@ Counting lines is slow, so it begins only when an event has used TICK_S of CPU t
 verdict then depends on the lines that the event executes, and not on the speed of the machine.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -5,8 +5,6 @@ run depends only on its seed. The transcript stores objects and formats them on 
 two runs with the same hash did the same things at the same times.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections import deque

@@ -7,8 +7,6 @@ weeks back, which may be deleted, and some a year ahead. No younger record may e
 time must not run ahead while most clocks are right (``log-time-ahead``).
 """
 
-from __future__ import annotations
-
 from corgi.lab.sim.checks.true_time import Deadline, Kind
 from corgi.lab.sim.clients.context import RunContext, Topic
 from corgi.lab.sim.clients.records import WEEK_MS

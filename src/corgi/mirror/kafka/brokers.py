@@ -4,8 +4,6 @@ A broker that is cut off from its controller goes on serving old metadata, and a
 is. So the brokers take turns, and metadata with a lower leader epoch is used only if no broker has better (KIP-320).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ It connects on demand, and again after any failure. It renews a SASL session bef
 nothing while the broker throttles it (KIP-219). All of its requests only read, so any of them may be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl

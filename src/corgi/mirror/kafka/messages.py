@@ -1,7 +1,5 @@
 """The Kafka messages that the mirror needs as a client, and that ``corgi.broker.kafka`` does not declare as structs."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from corgi.broker.kafka.apis import (

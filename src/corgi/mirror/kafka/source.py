@@ -4,8 +4,6 @@ Every read of a partition names the leader epoch that the mirror knows, so it fa
 then checks for truncation before it continues (KIP-320). From Kafka 3.1 on, fetches also name the topic's ID (KIP-516).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby

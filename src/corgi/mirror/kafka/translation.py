@@ -1,7 +1,5 @@
 """Translation of a Kafka cluster's topic settings and ACLs, by the rules of Corgi's own Kafka listener."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from corgi.base.auth.access import Kind, Operation

@@ -1,7 +1,5 @@
 """The backups in one location: listing, reading, verifying and pruning. Nothing here needs a running cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Named profiles in the shared AWS files, which obstore does not read. Only profiles with access keys are supported."""
 
-from __future__ import annotations
-
 import configparser
 import os
 from datetime import UTC, datetime, timedelta

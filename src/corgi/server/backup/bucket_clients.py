@@ -3,8 +3,6 @@
 Invariant: a location holds no secret, so it may be logged and stored in the cluster.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from dataclasses import dataclass, replace

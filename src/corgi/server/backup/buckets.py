@@ -5,8 +5,6 @@ obstore reports the HTTP status and the server's error code only in the text of 
 Invariant: an object is reported as missing only if the bucket itself says so. A bare 404 may come from a proxy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

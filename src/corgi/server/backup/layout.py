@@ -1,7 +1,5 @@
 """The names and formats of a backup's objects (ADR 23). Every decoder raises CorgiError "backup-damaged"."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator

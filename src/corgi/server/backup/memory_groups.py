@@ -1,7 +1,5 @@
 """The part of a memory group that a backup keeps: what operators have set, and nothing that refers to messages."""
 
-from __future__ import annotations
-
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot
 from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.core.log.snapshot import encode_snapshot

@@ -4,8 +4,6 @@ Kafka clients, and the SDK before release 0.4.0, know no incarnations. They reco
 may be past the end of a partition whose offsets are then used again.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from corgi.base.cluster.incarnation import LOST_EPOCHS_MAX

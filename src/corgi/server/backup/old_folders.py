@@ -3,8 +3,6 @@
 Invariant: a folder passes only if it is known to belong to the cluster that answers, or to have been replaced by it.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

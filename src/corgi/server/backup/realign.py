@@ -3,8 +3,6 @@
 Unlike a backup's cut, such logs may show an effect without its cause. Each repair is an ordinary command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from corgi.base import levels

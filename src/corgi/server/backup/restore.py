@@ -11,8 +11,6 @@ Invariants:
   ``--bootstrap-if-empty`` cannot found an empty cluster in it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

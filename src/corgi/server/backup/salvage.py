@@ -9,8 +9,6 @@ Invariant: each group's new log is a prefix of a log that Paxos could have chose
 ``realign``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Taking a cut of a running cluster and reading it from the nodes that export it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ All methods block and are thread-safe.
 Invariant: an object is either absent or complete, and it is durable when ``put`` returns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Reading the data folder of a stopped node, for a recovery. Nothing in it is changed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Invariants:
 - An object that cannot be read is omitted only on request, and the manifest then shows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """The files that an installation of the chart needs: the contents of its Secrets, and its values."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from datetime import timedelta

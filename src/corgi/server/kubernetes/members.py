@@ -1,7 +1,5 @@
 """Administrative connections from a pod or a Job to the cluster that the pods form."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator

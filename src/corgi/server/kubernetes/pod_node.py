@@ -8,8 +8,6 @@ Invariants: a cluster is founded only by all pods together. A node's data is del
 the cluster has confirmed its removal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

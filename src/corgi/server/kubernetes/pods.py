@@ -4,8 +4,6 @@ A pod has a number, from 1. It equals the node id only for the nodes that founde
 reused and node ids are not. A node is therefore matched to its pod by its address.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Checks of the chart's values, made before they can stop a node or lock its commands out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

@@ -8,8 +8,6 @@
 Nodes that do not run in the pods are left alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Sequence

@@ -8,8 +8,6 @@ pods nor at the disruption budget. So:
 - It stalls if no pod is ready, because the last pod cannot become ready without a majority.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import http.client

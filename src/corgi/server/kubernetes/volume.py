@@ -4,8 +4,6 @@ The data folder is renamed in one step, so a crash never leaves a part of a node
 the only copy of messages, and passes to the pod's next node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ space, the ballast shrinks and the write is repeated at once. It shrinks in step
 what a step frees. The file has no content, so it can be deleted at any time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """File operations whose result the event loop needs at once, with a limit on how long a hung disk can block it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any

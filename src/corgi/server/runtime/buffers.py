@@ -1,7 +1,5 @@
 """Large buffers for bulk traffic, without the cost of zeroing them (ADR 30)."""
 
-from __future__ import annotations
-
 import ctypes
 
 from corgi.base.limits import KIB

@@ -1,7 +1,5 @@
 """Reading the times of a client's certificate from its TLS connection."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

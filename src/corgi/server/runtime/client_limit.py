@@ -7,8 +7,6 @@ a few are always accepted, and the oldest is dropped when there are too many.
 Invariant: with the client limit reached, FILES_KEPT files can still be opened.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Sized

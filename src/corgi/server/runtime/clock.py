@@ -1,7 +1,5 @@
 """The real implementations of the ``Clock`` and ``Random`` ports."""
 
-from __future__ import annotations
-
 import random
 import time
 

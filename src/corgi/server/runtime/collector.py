@@ -6,8 +6,6 @@ frozen objects. Only a reference cycle among them stays, so connections break th
 are collected once memory has doubled for another reason than new connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -5,8 +5,6 @@ connected. Reading pauses while any hold is set. Output is written once per even
 the others after FRAMES_PER_TURN frames or BYTES_PER_TURN bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

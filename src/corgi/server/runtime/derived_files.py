@@ -1,7 +1,5 @@
 """The ``DerivedFiles`` port on real files, in the subfolder ``derived`` of a node's data folder."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

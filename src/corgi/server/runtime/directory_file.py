@@ -3,8 +3,6 @@
 The copy is derived state. If it is missing or damaged, the node gets the directory from its log or its peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

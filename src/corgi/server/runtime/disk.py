@@ -8,8 +8,6 @@ Segments are preallocated, so only creating the next one can run out of space. U
 and records that need the segment wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

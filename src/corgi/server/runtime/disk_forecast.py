@@ -1,7 +1,5 @@
 """The time until a node's disk is full, from the trend of its free space. Other programs' files count too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

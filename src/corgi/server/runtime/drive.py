@@ -5,8 +5,6 @@ sockets are written, and then the log. An internal error or a disk failure stops
 and nothing more is sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ A killed process can leave directory entries that are visible but only in the pa
 that it did not create must sync the parent folder first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -5,8 +5,6 @@ that they do read. Once synced, it is evicted, and the kernel reuses its pages f
 evicted data is read from the disk.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress

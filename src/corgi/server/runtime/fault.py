@@ -1,7 +1,5 @@
 """Logging of unexpected exceptions: those that stop a node, and those that a scope contains."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from pathlib import Path

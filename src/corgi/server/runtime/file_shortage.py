@@ -1,7 +1,5 @@
 """Waiting for a free file descriptor in a worker thread, so that a shortage is not mistaken for a damaged file."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ node that lost its disk. An empty folder never becomes a node automatically, bec
 not vote. ``node.json`` is replaced atomically, so a crash leaves either the old or the new version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The driver of ``paxos.founding``: polls the other members until this node has an incarnation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The peer handshake: builds this node's PeerHello and validates a peer's. Does no I/O."""
 
-from __future__ import annotations
-
 from corgi.base import levels
 from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.errors import CorgiError

@@ -4,8 +4,6 @@ The budget is time, not a count: a step costs from 0.1 to 4 ms, depending on the
 Connections from the addresses of other nodes go first, so that a link is restored even during a burst.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

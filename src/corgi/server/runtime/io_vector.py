@@ -1,7 +1,5 @@
 """A list of buffers as the ``struct iovec`` array of writev(2), for a write that the kernel performs later."""
 
-from __future__ import annotations
-
 import ctypes
 from array import array
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ received. A connection that is idle for IDLE_S is closed with a FIN. Connections
 except to delay the response to a failed login, and to limit the wait for their last responses.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable, Sequence

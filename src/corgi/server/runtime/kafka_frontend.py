@@ -1,7 +1,5 @@
 """The set of a node's Kafka listeners: starts and stops them with the node, and delivers their events to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The protocol-independent base of listeners: the socket, its connections, and a periodic check of each."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ share it, so several nodes in one container see the same shortage. The page cach
 reclaims it before it kills a process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import re

@@ -5,8 +5,6 @@ from delaying others: a client with too many pending requests is paused, and one
 and then disconnected. Before the node closes a connection by choice, it answers the writes that it has accepted.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

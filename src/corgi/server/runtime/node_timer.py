@@ -1,7 +1,5 @@
 """The timer that advances a node at its deadlines, and detects stalls of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Builds of Python against an old C library, such as conda-forge's, lack that flag. They call the C library directly.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable

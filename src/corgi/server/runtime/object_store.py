@@ -4,8 +4,7 @@ A request gets a new thread if none is idle, so one that hangs holds up no other
 again. Such repetitions are refused while a few of them hang, so the threads of one object do not pile up.
 """
 
-from __future__ import annotations
-
+import builtins
 import queue
 import threading
 import time
@@ -98,7 +97,7 @@ class _ThreadedStore:
     def replace(self, name: str, old: bytes | None, new: bytes, done: Callable[[bool | CorgiError], None]) -> None:
         self._threads.submit((self, "replace", name), lambda: self._store.replace(name, old, new), done)
 
-    def list(self, folder: str, done: Callable[[list[Listed] | CorgiError], None]) -> None:
+    def list(self, folder: str, done: Callable[[builtins.list[Listed] | CorgiError], None]) -> None:
         self._threads.submit((self, "list", folder), lambda: self._store.listing(folder), done)
 
     def delete(self, name: str, done: Callable[[CorgiError | None], None]) -> None:

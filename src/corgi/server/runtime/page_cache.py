@@ -4,8 +4,6 @@ Nothing here waits for the disk. A read misses if the data is not cached or the 
 opened only after a reader thread has accessed it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The queue is limited to WAITING_MAX, so a flood of logins costs at most one core and bounded memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -9,8 +9,6 @@ is the IP address that the knock came from, because DNS may still have the old o
 is meant for, so one that reaches another member cannot replace that member's link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping

@@ -12,8 +12,6 @@ On a TLS connection, each side's certificate must have the name that is bound to
 that before it sends anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Nothing is buffered for a disconnected node. The node bounds the data that it qu
 A node that reads nothing for several seconds is disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ importable without ``fcntl``, ``resource`` and uvloop.
 Invariant: a fallback may be slower, but is never less durable than the file system allows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

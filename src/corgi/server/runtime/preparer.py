@@ -10,8 +10,6 @@ The writer's descriptors are opened and closed in the same thread, so that enter
 loop or fail for lack of descriptors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

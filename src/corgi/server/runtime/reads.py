@@ -8,8 +8,6 @@ A cache miss starts read-ahead, because backlogs are read in write order. Hits a
 values are what this node wrote as a follower, and was evicted on purpose (``runtime.eviction``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

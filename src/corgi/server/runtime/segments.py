@@ -4,8 +4,6 @@ A segment gets its final name only after its header and its space are durable. A
 its full length and a valid header, and anything else is corruption (``log.recovery``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

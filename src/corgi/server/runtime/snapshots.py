@@ -4,8 +4,6 @@ A file with a snapshot name is therefore complete, and its checksums detect late
 crash are removed at the next start. A group's older snapshots are deleted once the newest is durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

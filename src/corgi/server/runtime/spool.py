@@ -1,7 +1,5 @@
 """Spool files, accessed by a dedicated thread. The folder and the thread are created on first use."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

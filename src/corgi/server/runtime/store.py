@@ -1,7 +1,5 @@
 """Adapters between the node and its storage, which deliver I/O completions through the driver as events."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 

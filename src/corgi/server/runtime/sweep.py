@@ -3,8 +3,6 @@
 Closing a connection costs about 0.1 ms, and the connections of a burst all time out in the same second.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -5,8 +5,6 @@ io_uring, does both in a thread, which has to compete with a busy loop for the G
 write is in flight, and that nothing is synced after a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

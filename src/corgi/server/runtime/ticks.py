@@ -15,8 +15,6 @@ A publish that arrives in the event loop iteration of a tick joins it, so a satu
 Invariant: the requests of a connection start in the order of their arrival, and none is dropped here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict, deque

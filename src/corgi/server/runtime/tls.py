@@ -5,8 +5,6 @@ new connections, and are rejected as a whole if the node could not connect to it
 refuse them at a host that works now. Established connections are not affected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -10,8 +10,6 @@ After a failover, thousands of clients send a request at once. Only READERS_PER_
 passes, and the others wait in order, so that heartbeats and votes are not delayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

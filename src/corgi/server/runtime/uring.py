@@ -6,8 +6,6 @@ entries inside the submitting system call. We read the completion only after pol
 are barriers.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

@@ -8,8 +8,6 @@ answer.
 Invariant: a loop is reported only after it has used STUCK_CPU_S without starting another iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Creating and reading X.509 certificates. Keys are ECDSA P-256, and certificates follow RFC 5280's strict rules."""
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections.abc import Sequence

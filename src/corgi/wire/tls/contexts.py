@@ -1,7 +1,5 @@
 """SSL contexts built from certificate files, and rebuilt when the files change."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """A node's certificate, key and CAs, loaded and verified as one unit."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable
 from dataclasses import dataclass

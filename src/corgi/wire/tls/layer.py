@@ -11,8 +11,6 @@ Invariants:
 - All complete records are decrypted as they arrive. Pausing therefore takes effect at the next socket read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

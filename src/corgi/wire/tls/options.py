@@ -1,7 +1,5 @@
 """The TLS settings of a node. The configuration imports this module, so it must not import ``ssl``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal

@@ -3,8 +3,6 @@
 Clients use this module too, so it must not import ``cryptography``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections.abc import Collection, Iterable

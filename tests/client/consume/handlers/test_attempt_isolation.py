@@ -1,7 +1,5 @@
 """No attempt sees the context variables of another, or is hit by the cancellation of another's task."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from contextvars import ContextVar

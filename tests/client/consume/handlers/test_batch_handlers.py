@@ -1,7 +1,5 @@
 """``run_batches`` on plain topics and on topics with queues. Only the tests with threads run in real time."""
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 import random

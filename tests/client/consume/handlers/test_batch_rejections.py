@@ -1,7 +1,5 @@
 """The later messages of a key after ``reject()`` in a handler of ``run_batches``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

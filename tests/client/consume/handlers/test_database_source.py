@@ -1,7 +1,5 @@
 """Handling messages inside a store's own transactions: how the partitions of one consumer may affect each other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

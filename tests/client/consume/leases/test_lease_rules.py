@@ -1,7 +1,5 @@
 """The rules of the lease layer. Only the tests of the lease keeper's thread run in real time."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

@@ -1,7 +1,5 @@
 """``mq.leases.receive``, with single requests and through a lender as below feature level 5."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

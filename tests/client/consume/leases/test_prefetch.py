@@ -1,7 +1,5 @@
 """The prefetch policy of a queue worker, against a model of partitions with a leader that fills every credit."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 import pytest

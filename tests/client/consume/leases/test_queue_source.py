@@ -1,7 +1,5 @@
 """The queue consumer without a cluster: handling of incoming messages and of lost worker sessions."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Purges and pauses reach the jobs that a worker has prefetched."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Which suspects run alone, and for how long the others wait."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

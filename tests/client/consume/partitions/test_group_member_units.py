@@ -1,7 +1,5 @@
 """Consumer behavior when two sources report the loss of the same unit."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The messages that a consumer reads from a partition that it shares by key with other consumers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

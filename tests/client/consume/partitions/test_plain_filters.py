@@ -1,7 +1,5 @@
 """Consumer groups' filters on plain topics, which the SDK applies."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -7,8 +7,6 @@ cursor then has no owner. Unlike native checkpoints, these offsets may move back
 be negative.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ Invariant: no member learns of a generation before it is in the record. So all m
 protocol and leader, even across coordinators. Every callback is called exactly once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from enum import Enum

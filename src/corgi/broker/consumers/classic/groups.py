@@ -6,8 +6,6 @@ coordinator is harmless: its record names a stale version, its transfers name a 
 are sent to find the new coordinator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 from typing import override

@@ -1,7 +1,5 @@
 """The requests and responses of a classic group's members, and the state kept for each member."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ No response is sent in the middle of a state change, because the client's next r
 Invariant: each callback is called exactly once, by ``release`` or by ``fail``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -8,8 +8,6 @@ of the same generation.
 Invariant: a unit is transferred only with epochs of the current generation, and never taken from a later one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -7,8 +7,6 @@ librdkafka never renews an expired transactional ID after an error here. So it g
 gets the error.
 """
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16, Int32, Int64

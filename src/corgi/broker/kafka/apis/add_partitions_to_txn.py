@@ -4,8 +4,6 @@ It begins the transaction if none is open. All partitions are added or none: if 
 OPERATION_NOT_ATTEMPTED. Later versions are used only between Kafka brokers.
 """
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.ids import TopicId
 from corgi.broker.kafka.api import Api, Call, bodies

@@ -1,7 +1,5 @@
 """AlterClientQuotas (49), versions 0 and 1 (KIP-546): sets and removes a user's quota in bytes per second."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.directory import Edit

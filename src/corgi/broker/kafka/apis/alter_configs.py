@@ -1,7 +1,5 @@
 """AlterConfigs (33), versions 0 to 2: replaces the configuration of topics and groups; omitted keys are reset."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.errors import CorgiError

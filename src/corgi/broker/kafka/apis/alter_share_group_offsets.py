@@ -1,7 +1,5 @@
 """AlterShareGroupOffsets (91), version 0: sets the start offsets of an empty share group."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.access import Kind, Operation

@@ -3,8 +3,6 @@
 Setting a credential creates its user, and deleting the last one removes it. The changes of one user are atomic.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.credentials import HASHES, credential_from, parse_credential

@@ -5,8 +5,6 @@ UNSUPPORTED_VERSION and the full list, so that the client can retry. A node with
 reports that here. The only feature flag is ``transaction.version``, which tells clients to use KIP-890.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

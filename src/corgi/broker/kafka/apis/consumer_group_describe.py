@@ -4,8 +4,6 @@ These are Corgi's native groups, with native or KIP-848 members. A classic group
 then use DescribeGroups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Annotated

@@ -3,8 +3,6 @@
 The members of such a group are members of Corgi's own consumer groups, and partitions move in the same way (ADR 8).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """CreateAcls (30), versions 1 to 3: adds access rules to the user directory."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.auth.directory import Edit
 from corgi.base.errors import CorgiError

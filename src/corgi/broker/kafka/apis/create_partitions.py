@@ -4,8 +4,6 @@ A count that is not above the current one gets INVALID_PARTITIONS. A replica ass
 because a partition is hosted wherever its Paxos group is.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.access import Kind, Operation

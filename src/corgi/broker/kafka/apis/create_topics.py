@@ -6,8 +6,6 @@ The configuration keys are in ``kafka.topic_config``. The response includes the 
 topic id from version 7 on.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

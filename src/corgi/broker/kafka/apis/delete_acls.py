@@ -1,7 +1,5 @@
 """DeleteAcls (31), versions 1 to 3: deletes the matching access rules from the user directory."""
 
-from __future__ import annotations
-
 from corgi.base.auth.directory import Edit
 from corgi.base.auth.policy import record_of
 from corgi.broker.kafka import acls

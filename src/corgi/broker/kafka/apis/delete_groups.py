@@ -1,7 +1,5 @@
 """DeleteGroups (42), versions 0 to 2: deletes empty groups of any protocol, with their offsets and filters."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.access import Kind, Operation

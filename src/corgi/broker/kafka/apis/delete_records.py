@@ -3,8 +3,6 @@
 It maps to the native request of the same name, and returns the resulting log start.
 """
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.kafka.api import Api, Call, bodies, error_of

@@ -1,7 +1,5 @@
 """DeleteShareGroupOffsets (92), version 0: deletes an empty share group's progress in some topics."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.access import Kind, Operation

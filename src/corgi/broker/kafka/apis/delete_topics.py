@@ -1,7 +1,5 @@
 """DeleteTopics (20), versions 1 to 6: deletes topics with their data, by name or, from version 6 on, by id."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

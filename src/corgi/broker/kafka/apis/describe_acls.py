@@ -3,8 +3,6 @@
 If the cluster has neither, the response is SECURITY_DISABLED, which consoles tolerate.
 """
 
-from __future__ import annotations
-
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.broker.kafka.acls import Entry, Filter, entry_of
 from corgi.broker.kafka.api import Api, Call, bodies

@@ -3,8 +3,6 @@
 A user has one quota for both directions, so it is reported under both of Kafka's names.
 """
 
-from __future__ import annotations
-
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.broker.kafka.api import Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Float64, Int8, Int16, Int32

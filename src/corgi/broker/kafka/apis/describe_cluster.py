@@ -3,8 +3,6 @@
 From version 2 on, a client can also request the other nodes, which are reported as fenced.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.broker.kafka.acls import NOT_ASKED

@@ -4,8 +4,6 @@ Topics and groups are confirmed through the log first. The node with an empty na
 operator has set. No value is sensitive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple
 

@@ -4,8 +4,6 @@ Clients send it to each group's coordinator. A missing group is "Dead", from ver
 is reported with the protocol "corgi", and its assignments are encoded like those of Kafka's consumers.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

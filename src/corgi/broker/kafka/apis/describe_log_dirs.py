@@ -4,8 +4,6 @@ A size is the total of the batches in the partition's index on this node. The la
 only its applied state.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation

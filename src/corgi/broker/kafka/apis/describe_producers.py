@@ -4,8 +4,6 @@ The state is confirmed through the log, so every replica gives the same answer. 
 of its last batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """DescribeShareGroupOffsets (90), versions 0 and 1: a share group's start offsets and lag."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

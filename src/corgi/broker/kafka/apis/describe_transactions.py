@@ -1,7 +1,5 @@
 """DescribeTransactions (65), version 0: the record of each transactional id, confirmed through the log (KIP-664)."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId

@@ -1,7 +1,5 @@
 """DescribeUserScramCredentials (50), version 0 (KIP-554): each user's mechanisms and iteration counts."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.auth.credentials import SCRAM_SHA_256, SCRAM_SHA_512
 from corgi.broker.kafka.api import Api, Call, bodies

@@ -4,8 +4,6 @@ Failover and the return to preferred leaders are automatic. As in Kafka, a reque
 results.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation

@@ -6,8 +6,6 @@ until the next transaction has begun ends that one. An abort after the transacti
 librdkafka, which needs an error to renew its epoch and then reports success itself.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

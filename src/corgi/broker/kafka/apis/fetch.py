@@ -11,8 +11,6 @@ gets all batches up to the last stable offset and the list of aborted transactio
 A node refuses a partition that it does not host, unless it is the client's one leader (``relayed_fetches``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ one named is closest to the record. There is always a node to name, because a re
 there is no leader. The key type for share-partition coordinators, which only Kafka's brokers use, is refused.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

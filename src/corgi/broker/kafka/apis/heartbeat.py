@@ -1,7 +1,5 @@
 """Heartbeat (12), versions 0 to 4: keeps a classic member's session alive, and signals rebalances."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

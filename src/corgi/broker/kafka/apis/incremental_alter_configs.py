@@ -3,8 +3,6 @@
 The list-valued keys are cleanup.policy, which cannot become empty, and corgi.cleanup.groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.errors import CorgiError

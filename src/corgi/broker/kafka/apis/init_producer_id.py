@@ -6,8 +6,6 @@ open transaction is aborted before the response, so CONCURRENT_TRANSACTIONS is n
 id and epoch may continue only if no other producer has started since (KIP-360).
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import CLUSTER_NAME, Kind, Operation

@@ -5,8 +5,6 @@ outlive its process (KIP-345). From version 9 on, a leader may be asked to skip 
 no rebalance timeout, so the session timeout is used.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

@@ -1,7 +1,5 @@
 """LeaveGroup (13), versions 0 to 5: removes a member, or from version 3 on several, by member or instance id."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

@@ -3,8 +3,6 @@
 Native groups are listed as KIP-848 consumer groups. A group that only has committed offsets has no protocol type.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, Union
 

@@ -8,8 +8,6 @@ There is no tiered storage: -4 (earliest local) is the start, and -5 (latest tie
 A client's one leader asks another node for a partition that it does not host (``one_leader``).
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from corgi.base.auth.access import Kind, Operation

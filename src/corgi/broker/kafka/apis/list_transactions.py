@@ -3,8 +3,6 @@
 Clients ask every node and merge the results. So a node lists only the Paxos groups for which FindCoordinator names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Annotated

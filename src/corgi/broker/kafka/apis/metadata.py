@@ -10,8 +10,6 @@ Missing topics are created if the client and the node's configuration allow it. 
 can be requested by id from version 12 on.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Annotated

@@ -5,8 +5,6 @@ of the partition is accepted, and so is a negative one. The retention time of ve
 2 to 4 is ignored: only the cluster setting ``offset_expiry_ms`` makes offsets expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Protocol
 

@@ -1,7 +1,5 @@
 """OffsetDelete (47), version 0: deletes a group's committed offsets in topics to which no member subscribes."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.broker.consumers.classic.commits import Committer

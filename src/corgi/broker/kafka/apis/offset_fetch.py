@@ -5,8 +5,6 @@ on a client may require stable offsets: one that a transaction or a transfer may
 UNSTABLE_OFFSET_COMMIT. For a native group that splits partitions into slices, the lowest slice is reported.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -10,8 +10,6 @@ a failover, clients are sent to the successor before it has its own epoch, and f
 here. The client's next fetch reports the new epoch.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

@@ -9,8 +9,6 @@ inconsistent counts, and LogAppendTime. If the client must use another node, ver
 In version 12, a transactional batch adds its partition to the transaction (KIP-890).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 A failure is reported after a delay, and closes the connection. Only a session with an access token has a lifetime.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.sasl import Authenticated, Challenge

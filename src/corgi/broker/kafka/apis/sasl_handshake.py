@@ -5,8 +5,6 @@ authentication, or after a login, the response is ILLEGAL_SASL_STATE. Only a ses
 can be renewed (KIP-368).
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.broker.kafka.api import NEVER, Api, Call, bodies
 from corgi.broker.kafka.codec import Body, Int16

@@ -1,7 +1,5 @@
 """ShareAcknowledge (79), versions 1 and 2: a share group member acknowledges messages without fetching."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Only the acquired messages are sent, cut out of their batches, so that a batch is not sent to many members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

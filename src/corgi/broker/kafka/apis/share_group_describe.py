@@ -1,7 +1,5 @@
 """ShareGroupDescribe (77), version 1: the members of share groups and their assignments."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.auth.access import Kind, Operation

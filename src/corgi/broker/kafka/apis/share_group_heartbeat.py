@@ -1,7 +1,5 @@
 """ShareGroupHeartbeat (76), version 1: membership and assignment in share groups."""
 
-from __future__ import annotations
-
 from corgi.base.auth.access import Kind, Operation
 from corgi.broker.consumers.share_groups import DEFAULT_INTERVAL_MS, ShareHeartbeat, ShareHeartbeatResult
 from corgi.broker.kafka.api import Api, Call, bodies

@@ -1,7 +1,5 @@
 """SyncGroup (14), versions 0 to 5: the leader sends all assignments, and each member receives its own."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from corgi.base.auth.access import Kind, Operation

@@ -7,8 +7,6 @@ open transaction the result is INVALID_TXN_STATE, so that a late request does no
 opens the transaction instead, as the epoch identifies it (KIP-890).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

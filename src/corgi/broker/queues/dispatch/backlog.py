@@ -1,7 +1,5 @@
 """What all parts of a dispatcher share: the messages of the partition, and which of them are settled."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from corgi.base.ids import Offset

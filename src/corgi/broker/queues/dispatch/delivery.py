@@ -1,7 +1,5 @@
 """What a taker may receive now, within the limits of its consumer group, and which takers to wake."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from corgi.base.ids import Offset

@@ -20,8 +20,6 @@ Other code reaches the public parts through the attributes of ``Dispatcher``. Op
 in the partition's scope.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import Offset
 from corgi.base.jobs.queue_controls import NO_CONTROLS
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost

@@ -1,7 +1,5 @@
 """Messages that were past their expiry time when they were read for delivery."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.ids import Offset

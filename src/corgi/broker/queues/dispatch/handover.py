@@ -10,8 +10,6 @@ waits for all such messages, and the end of one lease does not end the others.
 Invariant: nothing is delivered until the queue of every report is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from corgi.base.ids import Offset

@@ -1,7 +1,5 @@
 """Queries about the messages in flight, under this leader or an earlier one. They change nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.ids import Offset

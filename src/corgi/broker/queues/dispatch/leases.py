@@ -4,8 +4,6 @@ Invariant: a message in flight is listed in ``in_flight`` and in its taker's ``o
 in its queue's ``out``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The highest priority with a ready queue goes first. While lower ones wait, they 
 which goes to each of them in turn, so that none starves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.broker.key_index.names import priority_in

@@ -1,7 +1,5 @@
 """The dispatcher's state for one queue: an object while the queue is active, 24 bytes in a table while it waits."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from typing import NamedTuple, Protocol

@@ -4,8 +4,6 @@ After an idle period, the messages of BURST_MS may go at once, so that traffic b
 that has held messages back may catch up on CATCH_UP_MS, because the dispatcher's timers fire late.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from math import ceil
 

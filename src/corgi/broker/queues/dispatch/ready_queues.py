@@ -8,8 +8,6 @@ A queue that is ready or waiting may be packed into a table to save memory; see 
 Invariant: a single that is ready is listed in ``due`` under its parent, and never in a round.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush

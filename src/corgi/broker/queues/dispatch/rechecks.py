@@ -1,7 +1,5 @@
 """Changes of the settled set that no taker made: purges, resets, reopened messages and ended backoffs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from corgi.base.ids import Offset

@@ -1,7 +1,5 @@
 """Taking messages back from takers: because they are settled, have failed, or were not handled."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import cast
 

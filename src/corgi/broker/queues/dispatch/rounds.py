@@ -4,8 +4,6 @@ Every queue gets one turn per round. A queue that becomes ready joins the next r
 new queue waits for at most one round. The other queues go in log order, so that neighbouring messages share a read.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ Callers ask for a step whenever there may be work. ``Scanner._next_step`` alone 
 Invariant: a queue that the dispatcher does not know has no unsettled message before ``ReadyQueues.scanned_to``.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """What a dispatcher needs to know about a partition: which queue each message belongs to."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -8,8 +8,6 @@ limit replaces the one that the group has for each key.
 Invariant: limits never take back a message that is in flight. After a change, ``revocations`` asks the workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from corgi.base.ids import Offset

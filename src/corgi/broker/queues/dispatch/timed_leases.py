@@ -6,8 +6,6 @@ some of them are renewed or settled on their own.
 Invariant: a message is in ``TimedLeases.leases`` exactly if it is in the ``offsets`` of that lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush

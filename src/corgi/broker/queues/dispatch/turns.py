@@ -14,8 +14,6 @@ Invariants:
 - Every unsettled message that an unordered queue has passed is a single, or in flight in a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 from math import inf

@@ -1,7 +1,5 @@
 """Messages that must not be delivered yet, although their queue has its turn."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import filterfalse
 

@@ -8,8 +8,6 @@ delivered before the filter existed, and is left to its consumer, unless a reset
 waits for the workers' reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice

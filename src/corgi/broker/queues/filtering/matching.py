@@ -4,8 +4,6 @@ Few combinations of header values occur, so each is matched once. A record then 
 consumer group that wants it, however many filters there are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from corgi.base.batches.compiled_codec import DecodedRecord

@@ -1,7 +1,5 @@
 """The examiners of the partitions that this node leads, and that have filters. They run with or without workers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from typing import override

@@ -1,7 +1,5 @@
 """What each request and notice does to a head. These run inside a round, and wait for nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

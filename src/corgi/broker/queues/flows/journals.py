@@ -9,8 +9,6 @@ Invariants:
 - The offset of a new child may at first be only in memory, or in its bucket. A new leader finds it again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple

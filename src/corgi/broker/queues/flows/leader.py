@@ -4,8 +4,6 @@ Each duty compares replicated state with what should follow from it. So no order
 leader continues without the workers. A wake-up decides nothing: the worker reads the journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import batched, islice

@@ -1,7 +1,5 @@
 """The lifetime of a job's name. It is free once the job's ID would no longer return an outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

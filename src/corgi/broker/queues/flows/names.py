@@ -11,8 +11,6 @@ Invariant: no two partitions bind one name. Each would have cleared the other be
 own. A client that dies leaves only a reservation, which hinders nobody.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from hashlib import blake2b
 

@@ -4,8 +4,6 @@ A job stays watched until its notices are stored in the partitions that they are
 sends them until one succeeds, and no way of ending a job needs to know about flows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice

@@ -5,8 +5,6 @@ A status thus need not read the values that are stored with the entries. The wor
 Invariant: an entry never changes within one life of its flow and one ballot, and a key names both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The requests that wait for the next entries of journals."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ Only the partition's leader writes all but the notices. A user with the right to
 cannot be decoded counts as absent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

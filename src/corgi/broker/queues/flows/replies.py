@@ -1,7 +1,5 @@
 """The replies to ``UpdateFlows``: the entries that each attempt lacks, as far as they fit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ Invariant: a cancellation never settles a job with an open saga. It first keeps 
 looks at the heads after all earlier changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The service that answers the requests about flows, and runs a ``FlowLeader`` for each partition that has steps."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Whether a flow waits for something that running it early cannot change."""
 
-from __future__ import annotations
-
 from math import inf
 
 from corgi.base.jobs import flows

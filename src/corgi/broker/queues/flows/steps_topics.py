@@ -1,7 +1,5 @@
 """Finding the topic of a queue's steps. A node creates it at the first step, so that other queues have none."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from corgi.base.errors import CorgiError, error_from_number

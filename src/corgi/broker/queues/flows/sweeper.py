@@ -7,8 +7,6 @@ Invariant: a flow is deleted only if its job is settled, and no unresolved dead 
 in the head before it resolves the letter, and a job that dies again adds a letter.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

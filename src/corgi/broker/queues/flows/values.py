@@ -1,7 +1,5 @@
 """Which sent values a flow accepts: one for each wait, and any number for a mailbox, until their deadlines."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

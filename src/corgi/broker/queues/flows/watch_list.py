@@ -1,7 +1,5 @@
 """The watched jobs of one partition, indexed by the leader's pending work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from corgi.broker.queues.flows.records import Watched

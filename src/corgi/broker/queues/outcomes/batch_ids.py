@@ -6,8 +6,6 @@ came to exist, and each later submitter checks how that transaction has ended.
 Invariant: an ID is freed only if its batch was aborted or was never copied, so at most one commits within a window.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from corgi.base.cluster.command import CommandKind, encode_data

@@ -3,8 +3,6 @@
 Only the newest is open as a rule. A reset, the deletion of the consumer group or a retry can reopen the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 

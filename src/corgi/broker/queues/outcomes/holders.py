@@ -9,8 +9,6 @@ Retention, a reset and a cancellation can settle a job that a worker has prefetc
 So step 2 waits until the worker has returned the job, has confirmed that it had started, or has lost its session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Today's endings are in ``recorded_endings``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from corgi.base.jobs.job_results import Ending

@@ -5,8 +5,6 @@ note, the next reset or purge that spans such a job would seem to have ended it.
 because it could then follow a later record about the job.
 """
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base.cluster.command import CommandKind, encode_append

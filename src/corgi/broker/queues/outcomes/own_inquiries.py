@@ -1,7 +1,5 @@
 """The states of jobs, for the leader's own work."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError

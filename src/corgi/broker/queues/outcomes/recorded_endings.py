@@ -6,8 +6,6 @@ cannot have been used again.
 Invariant: no state comes from the history of traces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

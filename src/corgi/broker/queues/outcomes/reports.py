@@ -14,8 +14,6 @@ A job with several messages (``copies``) is unfinished while any of them is open
 A settled job has its result, or else the state that its settlement has recorded (``recorded_endings``).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace

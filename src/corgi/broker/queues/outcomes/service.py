@@ -6,8 +6,6 @@ is enough for these requests.
 Invariant: only a barrier lets a request conclude that a job does not exist or has not ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import override

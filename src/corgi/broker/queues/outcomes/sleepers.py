@@ -1,7 +1,5 @@
 """The sleeping batches of one topic, and which of them have jobs that have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple

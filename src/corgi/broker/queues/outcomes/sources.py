@@ -1,7 +1,5 @@
 """What one request knows about its settled jobs, and the places where their endings are stored."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

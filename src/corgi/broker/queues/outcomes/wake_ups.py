@@ -8,8 +8,6 @@ Invariant: everything here is derived from the retry table, those records and th
 loses a wake-up, and a new leader continues without the workers. A wake-up decides nothing: the worker checks the jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import chain
 from math import inf

@@ -4,8 +4,6 @@ A result is stored with its job's acknowledgement, and every other ending also s
 the one thing to watch, besides the timers of delayed jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

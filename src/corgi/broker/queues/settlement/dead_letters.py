@@ -11,8 +11,6 @@ The command that settles a submitted job also stores its error in the results to
 Invariant: a stored message is never settled here unless its dead letter is stored.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ With ``queue_dead_letters_before_start``, it also creates those of the ``protect
 for their dead letters. These sets are ``unstarted``: the first worker still chooses where the group starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import partial
 

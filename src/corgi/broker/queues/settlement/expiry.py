@@ -6,8 +6,6 @@ until that is recorded, because a later leader with a slower clock might otherwi
 Invariant: each consumer group has at most one such write in progress in a partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

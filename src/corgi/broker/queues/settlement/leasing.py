@@ -8,8 +8,6 @@ Invariants: a message is sent only after its lease is in the log. A lease that e
 a new leader would restore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

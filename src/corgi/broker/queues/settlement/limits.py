@@ -8,8 +8,6 @@ messages that retention is about to delete.
 Invariant: a check takes bounded steps, and checks take a bounded share of the time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
 from itertools import filterfalse, islice

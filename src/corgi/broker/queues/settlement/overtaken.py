@@ -7,8 +7,6 @@ leases that polls hold on them, which could otherwise block their keys for hours
 The callers of submitted jobs are told that they have expired, so workers must return those that have not started.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from typing import override

@@ -8,8 +8,6 @@ that names no history has no effect unless the consumer group has a record of a 
 a promotion, its holder must still have the message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 

@@ -4,8 +4,6 @@ Only queue workers notice a reopened message. From feature level 8, the letters 
 a header by which the SDK leaves them. For earlier letters the leader refuses, so that every SDK keeps them listed.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.core.state.machine import Machine
 from corgi.core.state.queues.settlement_records import SettledKey

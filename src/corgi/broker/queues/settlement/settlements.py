@@ -1,7 +1,5 @@
 """Writing settlements on the broker's own behalf."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.base.cluster.command import CommandKind, encode_data

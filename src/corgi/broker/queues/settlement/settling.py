@@ -9,8 +9,6 @@ Invariant: an invalid entry never prevents the other entries of its request from
 carries results, which are stored with all of its entries or not at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b

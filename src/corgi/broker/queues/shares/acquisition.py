@@ -1,7 +1,5 @@
 """Selection and reading of the messages for one ShareFetch response, within the client's and the group's limits."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from corgi.base.errors import NOT_LEADER

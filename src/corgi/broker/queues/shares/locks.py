@@ -8,8 +8,6 @@ acknowledgement only to that node, and drops it if it knows that the node no lon
   again at once. That does not count as a delivery, and no other member can get the message or its queue meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from corgi.base.errors import CorgiError

@@ -7,8 +7,6 @@ result without a write. Anything else returns the messages, which costs them no 
 Invariant: a member collects only messages that a new fetch could have returned, under locks of the full duration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from corgi.base.jobs.queue_controls import NO_CONTROLS

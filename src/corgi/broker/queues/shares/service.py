@@ -12,8 +12,6 @@ Invariant: while a lock lasts, only one member holds its message, even if the le
 table with twice its usual capacity, which omits new locks: a new leader does not know those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from heapq import heappop, heappush

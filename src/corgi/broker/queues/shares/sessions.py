@@ -1,7 +1,5 @@
 """Requests and results of share group members, and the state that a node keeps between a member's requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Invariant: only the entries of jobs that are not in flight are rewritten. Any ot
 later, so no attempt and no lease is overwritten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Protocol

@@ -8,8 +8,6 @@ A repeated request finds the jobs that are still open, so a client can continue 
 Invariant: only a message with one of the batch's tokens is cancelled, because an offset is only a hint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from itertools import chain, islice, starmap

@@ -5,8 +5,6 @@ The leader reads the portion's jobs to find the name. It then ends those that ha
 Invariant: a job that is counted never starts afterwards. One that a consumer holds is left alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -11,8 +11,6 @@ A submitted job can have several open messages (``outcomes/copies``). One comman
 Invariant: a job that is reported as not running never starts afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 

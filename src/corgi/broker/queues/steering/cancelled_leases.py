@@ -5,8 +5,6 @@ although it is settled. The leader does not write when such a lease ends. Each c
 leases that have ended, so there are never more entries than jobs that were in flight together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

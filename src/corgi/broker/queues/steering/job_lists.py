@@ -7,8 +7,6 @@ therefore ready or retrying, and names its worker.
 Invariant: a request examines at most EXAMINED_MAX jobs, whatever the backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import groupby

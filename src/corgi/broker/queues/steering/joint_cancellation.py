@@ -8,8 +8,6 @@
 Invariant: only a request's own path concludes that its job is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Checking whether the end notices of a queue reach a worker. Clients warn about a cancellation if they do not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from corgi.base.auth.access import Operation

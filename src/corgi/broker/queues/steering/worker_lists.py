@@ -1,7 +1,5 @@
 """Listing the workers that are attached to a partition for a consumer group, in the order of their names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 from operator import itemgetter

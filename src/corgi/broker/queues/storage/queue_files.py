@@ -7,8 +7,6 @@ queue holds, and a message that the file lacks, or holds damaged, is read from t
     log ── LONG_MESSAGES unsettled ──▶ file ── fewer than SHORT_MESSAGES for LINGER_S ──▶ log
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from functools import partial

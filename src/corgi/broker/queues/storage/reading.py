@@ -3,8 +3,6 @@
 A consumer receives a whole stored batch if it has taken every record in it, and otherwise a batch cut from it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator, Sequence
 from operator import sub

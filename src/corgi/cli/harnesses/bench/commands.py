@@ -1,7 +1,5 @@
 """``corgi bench``: benchmarks that use the public SDK."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from cyclopts import App

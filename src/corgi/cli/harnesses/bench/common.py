@@ -1,7 +1,5 @@
 """Options, repetition and reporting shared by the ``corgi bench`` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path

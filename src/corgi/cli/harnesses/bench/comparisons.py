@@ -1,7 +1,5 @@
 """Benchmarks that interleave several variants and can chart the results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.cli.harnesses.bench.common import (

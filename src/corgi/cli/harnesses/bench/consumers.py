@@ -1,7 +1,5 @@
 """Consumer benchmarks: backlog throughput, a blocked key, and rebalancing."""
 
-from __future__ import annotations
-
 from corgi.cli.harnesses.bench.common import ONCE, Partitions, Runs, Size, report
 lazy from corgi.lab.bench.backlog import BacklogOptions, blocked_key
 lazy from corgi.lab.bench.backlog import backlog as measure_backlog

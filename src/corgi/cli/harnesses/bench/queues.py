@@ -1,7 +1,5 @@
 """Benchmarks of queues and delayed messages."""
 
-from __future__ import annotations
-
 from corgi.cli.harnesses.bench.common import ONCE, Folder, Partitions, Repeat, Runs, Size, report
 from corgi.cli.output import OutputOption
 lazy from corgi.lab.bench.delays import DelaysOptions

@@ -1,7 +1,5 @@
 """The benchmark of clusters that grow and shrink."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``corgi bench timer-list`` and ``corgi bench reclaim``: the cost of many timers and of many settled messages."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from cyclopts import Parameter

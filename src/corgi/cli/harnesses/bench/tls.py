@@ -1,7 +1,5 @@
 """``corgi bench tls``: TLS against plaintext."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

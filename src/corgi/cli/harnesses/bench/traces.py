@@ -1,7 +1,5 @@
 """The benchmark of message traces."""
 
-from __future__ import annotations
-
 from corgi.cli.harnesses.bench.common import ONCE, Runs, Size, report
 lazy from corgi.lab.bench.traces import TracesOptions
 lazy from corgi.lab.bench.traces import traces as measure_traces

@@ -18,7 +18,7 @@ class Groups:
         self._thread = thread
         self._groups = groups
 
-    def list(self, *, timeout: Duration = "10s") -> list[GroupSummary]:
+    def list(self, *, timeout: Duration = "10s") -> builtins.list[GroupSummary]:
         """Return all consumer groups, sorted by name.
 
         Args:

@@ -1,5 +1,6 @@
 """Generated from ``corgi.client.admin.topics``. Do not edit; run ``make docs ARGS=--write``."""
 
+import builtins
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Unpack
 
@@ -70,7 +71,7 @@ class Topics:
             limits.each_request(timeout),
         )
 
-    def list(self, *, system: bool = False) -> list[TopicDescription]:
+    def list(self, *, system: bool = False) -> builtins.list[TopicDescription]:
         """Return all topics, sorted by name, without offsets.
 
         Args:

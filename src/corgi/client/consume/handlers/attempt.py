@@ -7,8 +7,6 @@ dead letter nor, from an abandoned thread, the outcome of a later attempt.
 That keeps the next message of the key waiting until then, and makes the calls safe from any thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

@@ -17,8 +17,6 @@ A task for each attempt would need no counting. It costs about 8 µs more on CPy
 worker's CPU time for a quick job.
 """
 
-from __future__ import annotations
-
 import types
 from collections.abc import Generator
 from contextvars import Context

@@ -7,8 +7,6 @@ Until then, it saves the outcomes that it has seen, names the unfinished jobs, a
 when one of those ends (``broker/queues/outcomes/wake_ups``). So an open batch has no slot and no memory in a worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """The pauses of open batches after a failure, when no leader wakes them."""
 
-from __future__ import annotations
-
 PAUSE_MIN_S = 0.25
 TURN_PAUSE_S = 0.005  # between the turns of two batches
 JOB_PAUSE_S = 0.000_01  # in addition, for each job of a batch

@@ -11,8 +11,6 @@ message are put back, whatever their own outcome, and lose no attempt. A rejecti
 keep their outcomes, which are applied once its dead letter is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Container, Hashable, Sequence

@@ -8,8 +8,6 @@ refused, until an operator sets it. A recovery keeps the cluster's ID, and so th
 a promoted standby have another ID, and inherit the offset from the row of the cluster that they continue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 

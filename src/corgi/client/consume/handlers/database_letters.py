@@ -8,8 +8,6 @@ So the database records each letter before its offset passes the message. The ne
 letters again, from the committed offset on. Earlier ones were stored before that commit, and so are in the backup.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Any, Protocol, runtime_checkable
 

@@ -18,8 +18,6 @@ of idle partitions are checked periodically.
 Invariant: each partition has one transaction at a time, in offset order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -4,8 +4,6 @@ Heartbeats and acknowledgements run on the same loop as the handlers. ``StartGat
 most one blocking handler, and ``BlockingMonitor`` finds out which handler it was.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import types

@@ -3,8 +3,6 @@
 Lending adds a worker. Reclaiming ends the next worker that is between two jobs, so the concurrency holds throughout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, Protocol, cast, override

@@ -9,8 +9,6 @@ There are two exceptions, in which a result stays in its input's partition if th
 the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
 """
 
-from __future__ import annotations
-
 import logging
 
 from corgi.client.core.routing import Routing, TopicRoute

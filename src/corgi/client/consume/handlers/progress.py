@@ -1,7 +1,5 @@
 """Publishing the progress of jobs. Only the latest of each job is kept, so memory is bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -14,8 +14,6 @@ Invariants:
 - While idle workers have deferred wake-ups, another is about to take a job, or ``_check_run`` is scheduled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from sys import getrefcount
 from typing import Any, override

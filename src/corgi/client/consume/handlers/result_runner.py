@@ -1,7 +1,5 @@
 """The runner of a topic's ``results_group``, which stores a handler's return value with the acknowledgement."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, override

@@ -1,7 +1,5 @@
 """The results of an exactly-once handler, which are stored atomically with the acknowledgement."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence

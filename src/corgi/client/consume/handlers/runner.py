@@ -11,8 +11,6 @@ source has taken it back, it was cancelled and is released, or the run is shutti
 consumer group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

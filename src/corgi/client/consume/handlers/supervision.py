@@ -4,8 +4,6 @@ A signal concerns the whole process, so there is one ``Supervision`` for all cli
 programs install none. Observation costs a job nothing unless each job is reported: another thread samples the attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

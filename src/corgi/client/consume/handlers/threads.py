@@ -4,8 +4,6 @@ Python cannot stop a thread. When an attempt times out, loses its lease or is st
 message is marked, its result is ignored, and a spare thread takes its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import inspect

@@ -6,8 +6,6 @@ message without a key, or of a key with a concurrency above one, has no line and
 Invariants: only a head can be ready. The started messages of a line precede its other messages.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Container, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The hand-over of messages from a client's event loop to any thread or foreign event loop."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import deque

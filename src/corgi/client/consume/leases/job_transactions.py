@@ -7,8 +7,6 @@ A worker that dies before the decision holds up the partitions of its results un
 after ``LIFE_S``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError

@@ -9,8 +9,6 @@
 A start marks its message before it checks ``kept``, so either the keeper reports the message, or it does not start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

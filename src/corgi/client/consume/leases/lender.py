@@ -9,8 +9,6 @@ A lender for all queues delivers the messages that a worker of the SDK would sta
 single queue receives several at once, in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Iterator, Sequence

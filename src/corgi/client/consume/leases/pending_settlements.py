@@ -3,8 +3,6 @@
 A settlement is unsent, in flight or refused. At most one request is in flight. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 

@@ -10,8 +10,6 @@ A poll has one of two policies:
 Invariant: the messages of a cancelled poll are returned, and lose no attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

@@ -22,8 +22,6 @@ the credits fall to that total when it ends, unless the change would be less tha
 This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import ceil, inf

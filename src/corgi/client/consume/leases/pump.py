@@ -7,8 +7,6 @@ Invariant: the messages in the inbox, and those that were received and not settl
 (Lowering the limit takes nothing away from the application.)
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -5,8 +5,6 @@ thousands of inboxes, each with its own token, can afford neither. This client t
 only for heartbeats. In exchange, a change of leader costs it a new connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -6,8 +6,6 @@ When the lease lapses, the messages that have not started are dropped. Settlemen
 and so may be started messages: they are reported again, so that a task which outlasts an outage is not repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -5,8 +5,6 @@ It attaches to the leader of each partition. Partitions of all topics take turns
 queue without using up an attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

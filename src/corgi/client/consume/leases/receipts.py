@@ -4,8 +4,6 @@ A receipt holds everything that a settlement needs, so any client can perform it
 check the caller's permissions as for any other settlement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Iterable, Sequence

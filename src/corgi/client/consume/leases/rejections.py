@@ -1,7 +1,5 @@
 """Dead letters of a worker's own messages, which the partition's leader writes like those of all other consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -15,8 +15,6 @@ A healthy job also runs much longer than before its crashes, if a poison message
 has a much longer limit, except towards a job whose result this client awaits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -8,8 +8,6 @@
 A consumer that dies before the decision blocks its unit until the cluster aborts the transaction, after ``LIFE_S``.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from corgi.base.errors import CorgiError

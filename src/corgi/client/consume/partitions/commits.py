@@ -4,8 +4,6 @@ A commit is one command if all its results are in the unit's Paxos group, and ta
 for a partition are packed into batches up to their topic's size limit.
 """
 
-from __future__ import annotations
-
 from corgi.base.ids import Offset
 from corgi.base.jobs.trace_records import HANDLED_RANGES_MAX, CommitDetail
 from corgi.base.limits import KIB

@@ -9,8 +9,6 @@ A commit in flight must therefore never change, and no other may follow it befor
 several Paxos groups use ``commit_transactions``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

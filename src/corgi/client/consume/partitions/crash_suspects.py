@@ -3,8 +3,6 @@
 ``client/core/attempt_counts`` has the steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -6,8 +6,6 @@ Invariant: a message is delivered only while its unit is assigned. A unit is rel
 running and its offset is committed, or when its rebalance timeout has expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable, Mapping, Sequence

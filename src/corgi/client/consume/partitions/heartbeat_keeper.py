@@ -6,8 +6,6 @@
    So the keeper's client stays open until the member has sent a later heartbeat itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -3,8 +3,6 @@
 A dead member keeps its partitions until its session expires, and without a majority of nodes there is no coordinator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -8,8 +8,6 @@ a message is delivered only after its offset was committed. While a message is b
 delivered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """Dropping the followers of failing keys from a consumer's memory. ``client/core/parked_keys`` has the steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain, takewhile
 

@@ -6,8 +6,6 @@ Invariant: a lane (a key or a partition, as ``order`` says) has one started mess
 A failed message keeps its lane until it is acknowledged or moved to another topic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Hashable, Sequence

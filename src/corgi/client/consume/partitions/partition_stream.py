@@ -1,7 +1,5 @@
 """Decoding of a partition's batches into messages for the units that a consumer owns."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ On a plain topic, a key's next message starts before the commit of the previous 
 for that key's pending results, so that it can compute its result from the last one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

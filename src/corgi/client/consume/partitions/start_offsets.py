@@ -9,8 +9,6 @@ a topic that did not exist at a join, so a member also judges by the state of th
 2. A group that existed before has owned every partition of that time, so a partition that never had an owner is new.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple

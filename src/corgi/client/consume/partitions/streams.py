@@ -1,7 +1,5 @@
 """The partition streams of a member of a consumer group, which are read in rotation."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

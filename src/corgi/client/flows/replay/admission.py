@@ -1,7 +1,5 @@
 """What a job's journal can say against an attempt, before its function starts."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from corgi.base.jobs.flows import EntryKind, SagaState, saga_entry

@@ -3,8 +3,6 @@
 The first CALL has a digest of its sorted arguments, and in its supplement the names of their fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

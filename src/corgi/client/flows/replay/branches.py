@@ -3,8 +3,6 @@
 A task factory wraps each such task's coroutine, so every resumption of a branch is seen, with what it awaits next.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator

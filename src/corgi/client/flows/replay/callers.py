@@ -1,7 +1,5 @@
 """The header by which a child knows the flows above it. The retry of any of their dead letters can submit it again."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The operations ``call`` and ``call_all``: storing a call, waiting for its children, and repeating the failed ones."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import cached_property, partial
 from math import inf

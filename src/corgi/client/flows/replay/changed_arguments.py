@@ -5,8 +5,6 @@ A *service*, such as a session or a client, is an object that equals only itself
 neither is a record that holds one. Nor is an ORM's row, which a replay loads again, unless it has yet to get its key.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress

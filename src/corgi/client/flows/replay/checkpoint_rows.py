@@ -9,8 +9,6 @@ Their IDs are below those of the relay's own rows, and they have no producer, so
 - ``journal_offset``: the time at which a sweep next asks about those flows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from secrets import randbits

@@ -3,8 +3,6 @@
 A row is needed while its job or one of that job's callers has a journal. The function's later transactions do the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

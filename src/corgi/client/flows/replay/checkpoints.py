@@ -11,8 +11,6 @@ An attempt that pauses after step 2 cannot repeat the work: by then its row has 
 a new row after step 5 finds the outcome in step 2. No transaction is open while an attempt waits for the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Submitting the children of a call. Their tokens follow from the parent's, so the leader stores each once."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

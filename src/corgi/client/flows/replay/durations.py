@@ -1,7 +1,5 @@
 """The durations of a flow's waits in ms, from the arguments of a function. Each raises StepError."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from corgi.base.jobs.flows import WAIT_MS_MAX

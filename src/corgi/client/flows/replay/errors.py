@@ -1,7 +1,5 @@
 """The errors after which a function's job gets no further attempt."""
 
-from __future__ import annotations
-
 from corgi.base.errors import Code, CorgiError
 from corgi.client.consume.retry_policy import Rejected
 

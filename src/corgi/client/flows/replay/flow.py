@@ -4,8 +4,6 @@ An operation runs only if the journal lacks its outcome. ``turns`` orders the op
 their failures, and ``idleness`` suspends the attempt when all of them wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator

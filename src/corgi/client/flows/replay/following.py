@@ -1,7 +1,5 @@
 """Marking the jobs that a running job submits."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 
 from corgi.base.jobs.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE

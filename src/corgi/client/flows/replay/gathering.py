@@ -1,7 +1,5 @@
 """Requests that the flows of one worker share, if they ask in the same event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

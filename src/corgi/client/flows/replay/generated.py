@@ -4,8 +4,6 @@ A stored value can lack a field: another program has sent it, or a deploy has ad
 ``uuid4`` would then give each replay another value. The first one is therefore stored, before the flow's next effect.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

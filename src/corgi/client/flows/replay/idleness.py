@@ -8,8 +8,6 @@ A flow that will probably continue within LINGER_S *lingers*: it stays for that 
 If its worker then has no slot for it within LINGER_S, it leaves after all, so that another worker can continue it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from math import ceil, inf

@@ -3,8 +3,6 @@
 Invariant: a partition has one request in flight, so each journal gets its entries in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

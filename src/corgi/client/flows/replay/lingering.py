@@ -3,8 +3,6 @@
 This is only a shortcut. A flow that it fails is suspended after LINGER_S, and the leader wakes it as any other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

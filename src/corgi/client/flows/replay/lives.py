@@ -1,7 +1,5 @@
 """Continuing a flow as a fresh one. Its job and its ID stay, and its journal begins another *life*."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """The operation ``add_name``. It is a step, so that a replay sends no request and sees the same refusal."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from corgi.base.errors import CorgiError

@@ -9,8 +9,6 @@ journal, and the old code begins another. A later deploy may have changed that v
 After that the attempts fail.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container
 

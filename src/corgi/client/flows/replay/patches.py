@@ -1,7 +1,5 @@
 """The operation ``patched``, by which an open flow keeps the path of the code that it has begun with."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from corgi.base.jobs.flows import Entry, EntryKind

@@ -1,7 +1,5 @@
 """The operation ``race``: branches of which the first to end cancels the others."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Mapping

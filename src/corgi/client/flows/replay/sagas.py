@@ -8,8 +8,6 @@
 5. The undos are ordinary steps and calls. UNDONE follows them, and lets the leader complete a cancellation.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ ancestor, or one that has awaited either. From then on it is a fact: every repla
 operation again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass

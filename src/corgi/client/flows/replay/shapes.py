@@ -3,8 +3,6 @@
 Whatever it does not recognise is ``BUSY``. So a new Python can keep a flow in memory, but cannot suspend it wrongly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

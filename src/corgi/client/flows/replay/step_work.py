@@ -1,7 +1,5 @@
 """Running the work of a step: in its thread, inside its hooks, and with its writes committed."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack

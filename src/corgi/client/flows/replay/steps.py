@@ -1,7 +1,5 @@
 """The boundary between a function and its flow: how an attempt begins its steps, and how a wait ends it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor, Future

@@ -5,8 +5,6 @@ No constructor of the application runs, and no module is imported. An attribute 
 a ``_Lost``. If the text depends on one, the exception is of a subclass.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The ``SubmitChildren`` requests of one worker. The calls of several flows share one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The threads of a flow: how they hand their operations to the worker's event loop, and the branches that they are."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Sequence

@@ -3,8 +3,6 @@
 A wait or a later failure would roll them back, and no replay would repeat a step that is stored.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The operation ``step``: its tries, and the value or the failure that each stores."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, NoReturn, cast

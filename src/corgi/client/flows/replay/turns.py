@@ -13,8 +13,6 @@ An outcome's *position* is that of its last entry in the journal. The first run 
 Threads get no order, except that they do not pass a stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from heapq import heappop, heappush

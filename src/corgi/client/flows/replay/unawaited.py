@@ -5,8 +5,6 @@ A noted call is *dropped* if it has not started, and nothing else refers to it. 
 The calls of a cancelled task do not count, since it may have been about to await them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

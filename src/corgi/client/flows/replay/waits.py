@@ -1,7 +1,5 @@
 """The operations that wait. Each takes its duration as a function, which only its first run calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil, inf
 from typing import Any, cast

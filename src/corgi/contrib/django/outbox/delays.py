@@ -4,8 +4,6 @@ A prepared message cannot become a timer, and publishing it again as one could r
 queue at once, and a worker postpones it. It then waits in the cluster, where an operator can run it now or cancel it.
 """
 
-from __future__ import annotations
-
 import time
 
 from corgi import CorgiError, Received

@@ -4,8 +4,6 @@ A task is two messages in one lane: its status, and then the task itself. They a
 committed. If that fails, or the process dies, the relay of a worker sends them.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

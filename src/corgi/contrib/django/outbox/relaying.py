@@ -4,8 +4,6 @@ The relay runs in the client's event loop, where Django forbids queries. A threa
 fetches them with a blocking call of the client, which also works under gevent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The check that a transaction on PostgreSQL writes to the outbox table that relays read."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Sequence
 from contextlib import closing

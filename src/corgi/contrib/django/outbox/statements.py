@@ -1,7 +1,5 @@
 """The statements on the outbox's table. Each thread runs them on its own connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -3,8 +3,6 @@
 A task is two rows. The second, the task itself, waits for the first, so that its status cannot overwrite its result.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

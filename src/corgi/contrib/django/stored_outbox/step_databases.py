@@ -1,7 +1,5 @@
 """Django's databases, as those of ``job.transaction``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

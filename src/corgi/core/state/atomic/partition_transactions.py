@@ -6,8 +6,6 @@ transactions that end in its range, or up to the longest transaction's length af
 Invariant: a producer's aborted ranges are in offset order and do not overlap.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The snapshot sections of ``QueueTransactions``. There are none below feature level 7."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 

@@ -13,8 +13,6 @@ transactions and other results from acknowledging that job, so the commit cannot
 Invariant: each settled set that this cluster writes contains the void offsets of its partition.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

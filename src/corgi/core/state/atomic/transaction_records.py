@@ -7,8 +7,6 @@ guard. So any node can coordinate any transaction: of two concurrent writers, on
 Invariant: the number and total size of the records in a Paxos group are bounded.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base import levels

@@ -6,8 +6,6 @@
 The control batch is stored once. The index of every partition with batches of the transaction refers to those bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Annotated

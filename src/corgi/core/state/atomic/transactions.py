@@ -10,8 +10,6 @@ has ended is refused, which closes the gap described in KIP-890. An epoch below 
 Invariant: a fence never decreases, a producer has at most one open transaction here, and an outcome never changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ group. The state machine does not interpret the value. The record's offset is th
 in a GROUP_AT guard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import NamedTuple

@@ -12,8 +12,6 @@ A coordinator therefore records its term here before it reads owners, and the tr
 Invariant: the recorded term of a home never decreases within one history of the cluster.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 

@@ -12,8 +12,6 @@ Each commit and each pending offset gets the next version, and the highest commi
 Invariant: a cursor's owner epoch never decreases, and its checkpoint decreases only by a reset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from typing import Annotated, NamedTuple
 

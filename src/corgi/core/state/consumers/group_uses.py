@@ -3,8 +3,6 @@
 The two kinds keep their progress apart, in a settled set and in cursors. Under one name, each would get every job.
 """
 
-from __future__ import annotations
-
 from corgi.base.errors import CorgiError
 from corgi.core.state.consumers.cursors import Cursor, Cursors
 from corgi.core.state.partitions.index import PartitionLog

@@ -8,8 +8,6 @@ freed with its cursor or set, so the step's term is checked too:
 3. The link heals, and the step would create the settled set again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -20,8 +20,6 @@ From feature level 9, an entry can hold the name of a unique job, and then has n
 Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layout is the same on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b

@@ -4,8 +4,6 @@ An entry is a digest of the timer's name and partition, followed by that of its 
 and no part of a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 

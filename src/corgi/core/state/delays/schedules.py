@@ -6,8 +6,6 @@ appends the message and advances the schedule, and is refused unless the schedul
 Invariant: each time of a schedule is published at most once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from enum import IntEnum
 from typing import Literal

@@ -7,8 +7,6 @@ a burst of timers that expires together does not stall a later command.
 Invariant: the live ids depend only on the applied commands. Generation numbers and unfreed ids may differ by replica.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -13,8 +13,6 @@ then another name, except that a topic's id also means it (``keyed_holders``). A
 Invariant: a partition has at most one pending timer with a name, under either key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from corgi.base import levels

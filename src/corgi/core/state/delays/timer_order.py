@@ -7,8 +7,6 @@ is split or read, so adding a timer is an append. The order is derived, and no p
 Invariant: an entry is in the last chunk whose lower bound is not above it, and only the first chunk may be empty.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ followed by the message's position. So the parts fire in order, and before any l
 Invariant: the record of a split timer is kept while any of its parts is pending.
 """
 
-from __future__ import annotations
-
 from corgi.base.batches.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.batches.compression import CODEC_NAMES
 from corgi.base.cluster.command import Buffer

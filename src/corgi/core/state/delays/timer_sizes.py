@@ -6,8 +6,6 @@ a snapshot, are looked up in the index by a scan in steps. Until it ends, they c
 The parts of a split timer share one record and one due time, so one of them counts for all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

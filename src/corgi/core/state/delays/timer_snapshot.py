@@ -4,8 +4,6 @@ Below feature level 3 each timer and each remembered id is encoded separately, a
 on the packed tables are copied as they are, so writing, installing and loading a snapshot does no work per timer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple

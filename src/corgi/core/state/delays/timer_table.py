@@ -5,8 +5,6 @@ A timer takes 17 bytes plus its id in a ``PackedTable``. Its record starts with 
 at a cost of one step per bucket rather than per timer. Pages of one topic come from its ``TimerOrder`` instead.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -22,8 +22,6 @@ Invariant: pending and remembered ids together never exceed TIMERS_MAX in a Paxo
 (``state.mirroring.copied_jobs``).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -6,8 +6,6 @@ and accepts newer updates from any peer. Updates contain only chosen records, so
 Invariant: the catalog never goes back to an earlier offset.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

@@ -3,8 +3,6 @@
 The retention defaults are copied into a topic when it is created, so changing them never deletes stored messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

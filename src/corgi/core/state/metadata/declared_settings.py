@@ -8,8 +8,6 @@ The node that receives a request computes the result before it proposes the topi
 Invariant: a text is kept only while it describes the setting's value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ a topic, so no client can read it. `__audit` has one partition, created by the f
 Invariant: a change and its audit record are applied together or not at all.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice

@@ -6,8 +6,6 @@ it is, so all releases apply it alike.
 Invariant: after a client's change, each limit is stored under at most one name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base.mirroring import mirrors

@@ -7,8 +7,6 @@ Invariants: a node id is never reused. A join token admits no more nodes than it
 planned from one version of the records is refused under any other.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import msgspec

@@ -6,8 +6,6 @@ repeat it.
 Invariant: every replica has the names of the same, newest NAMES_MAX producers.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ Invariant: everything in `__meta` has passed ``check_settings`` and ``check_leve
 so what they accept at a released feature level must never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base import levels

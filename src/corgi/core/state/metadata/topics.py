@@ -10,8 +10,6 @@ Invariants: `__meta/0` contains only records that were valid changes when they w
 its Paxos group. Within a family, partitions with the same number are in the same Paxos group.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import cached_property

@@ -8,8 +8,6 @@ Invariants: of two mirrors, only the one that wrote last can continue. After its
 entry. From feature level 6, no item changes a consumer group that has progress of its own in this cluster.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import pairwise

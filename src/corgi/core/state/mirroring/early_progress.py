@@ -7,8 +7,6 @@ all results are copied. Meanwhile ``cleanup=settled`` deletes nothing there.
 Invariant: taking progress back only makes messages run again. It never settles or skips one.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from operator import attrgetter
 

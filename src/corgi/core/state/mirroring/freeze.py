@@ -5,8 +5,6 @@ marker that ends an open transaction, and batches that a spool has acknowledged.
 has begun in the topic still moves its offsets (``core/state/consumers/reset_steps``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from corgi.base.errors import CorgiError

@@ -7,8 +7,6 @@ difference from NOTHING is the whole state.
 The generators yield None after about a hundred rows of work, so that the caller can pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple

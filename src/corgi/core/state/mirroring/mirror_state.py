@@ -1,7 +1,5 @@
 """What a mirrored partition records about its mirror."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.mirroring.mirrors import CopiedCursor, MirrorReport, Results

@@ -7,8 +7,6 @@ Invariants: a batch is stored only if the partition ends where its sender expect
 stores nothing twice. After its promotion, a partition accepts no entry.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

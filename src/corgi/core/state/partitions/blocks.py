@@ -7,8 +7,6 @@ Invariants: in a block without a ``spans`` column, each batch extends to the nex
 Only a block with that column can have ``chunks``.
 """
 
-from __future__ import annotations
-
 from array import array
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The rewriting of a chunk without some of its records, for compaction and ``cleanup=settled``."""
 
-from __future__ import annotations
-
 from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.batches.chunks import ChunkBuilder
 from corgi.base.cluster.command import Buffer

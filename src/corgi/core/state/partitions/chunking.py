@@ -7,8 +7,6 @@ are the ones that the leader read.
 Invariant: a chunk holds neither the newest batch, nor the last batch before an open transaction, nor any later one.
 """
 
-from __future__ import annotations
-
 import struct
 
 from corgi.base import errors, levels

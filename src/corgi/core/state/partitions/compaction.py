@@ -16,8 +16,6 @@ Invariants: a committed record is dropped only if a newer one with its key is st
 without an older record of its key. An aborted range is known for exactly as long as its marker is stored.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Container, Sequence
 from enum import Enum, auto

@@ -12,8 +12,6 @@ Invariant: batches are in offset order, from the one that contains ``start`` to 
 only gaps are those left by compaction and by ``cleanup=settled``, and those that a mirror has copied.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence

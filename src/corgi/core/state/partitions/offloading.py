@@ -8,8 +8,6 @@ Invariants: an object is committed only in the leader epoch of its upload, and o
 that are ever committed. So a leader knows which uploads are orphans, without waiting for any time to pass.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from corgi.base import errors, levels

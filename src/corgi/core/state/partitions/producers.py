@@ -5,8 +5,6 @@ records. Batches are stored in sequence order and without gaps, unless they were
 nothing here.
 """
 
-from __future__ import annotations
-
 from array import array
 
 from corgi.base import errors

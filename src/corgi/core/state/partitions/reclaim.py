@@ -17,8 +17,6 @@ refused as a whole.
 Invariant: a record is deleted only if every declared group has settled it when the command is applied.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -9,8 +9,6 @@ batch waits for an earlier one, because the node that has it may never return:
 Invariant: a batch is skipped only if the partition remembers storing it. Forgetting never loses a batch.
 """
 
-from __future__ import annotations
-
 from corgi.base import errors, levels
 from corgi.base.batches.batch import (
     ATTRIBUTE_CODEC,

@@ -1,7 +1,5 @@
 """A Paxos group's ownership of its part of the object store (ADR 48). ``offloading`` has the command."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.ids import Slot

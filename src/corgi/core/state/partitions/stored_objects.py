@@ -1,7 +1,5 @@
 """What a Paxos group knows about its objects, besides their entries in the partitions' indexes (ADR 47)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.batches.objects import FIRST_OBJECT, object_slot

@@ -7,8 +7,6 @@ process, and stay true because records are only ever removed from a prefix.
 Invariant: both offsets and times increase from bound to bound.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 
 from corgi.base.ids import Offset

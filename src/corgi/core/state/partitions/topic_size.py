@@ -7,8 +7,6 @@ The index knows the sizes of batches and chunks, not those of messages. A partly
 No replicated state depends on the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple

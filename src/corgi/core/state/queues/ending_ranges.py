@@ -7,8 +7,6 @@ standbys see what two versions share.
 Invariant: there are at most ENTRIES_MAX entries. Beyond that, the lowest offsets are marked as FORGOTTEN.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -10,8 +10,6 @@ Invariant: a command marks only the jobs that it takes from open to settled, so 
 start and retention do not replace the ending of a reopened job.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -7,8 +7,6 @@ cheap with a million entries, and snapshots can keep the old version. A run take
 Invariant: how the offsets are divided into runs and pages has no effect on any result.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

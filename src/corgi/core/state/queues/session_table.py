@@ -5,8 +5,6 @@ would stall a node when a fleet connects. A large table therefore shares its ent
 the latest changes beside them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import override
 

@@ -11,8 +11,6 @@ Invariant: a settled offset stays settled unless it is reopened or the group is 
 offset.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat

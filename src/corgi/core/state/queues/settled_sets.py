@@ -3,8 +3,6 @@
 The rules depend on the feature level, and give the same result on every replica. ``settled`` has the set itself.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import takewhile

@@ -3,8 +3,6 @@
 ``core/state/queues/settled_sets`` applies them to the settled sets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, NamedTuple
 

@@ -4,8 +4,6 @@ A trace note has its own key kind and changes no state. A detailed checkpoint is
 trailing field, which the state machine ignores.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import msgspec

@@ -7,8 +7,6 @@ the entry counts only while that job is unfinished. Later entries and ticks swee
 Invariant: a job that has ended never holds its name again, even if a reset reopens it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 

@@ -7,8 +7,6 @@ Invariant: the state that ``core/state/snapshots/snapshot_restore`` builds from 
 the captured state had at that slot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """Restoring a Paxos group's state from snapshot sections, and checking that it is complete."""
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Callable

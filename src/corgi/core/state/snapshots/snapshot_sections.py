@@ -1,7 +1,5 @@
 """The formats of the snapshot sections with replicated state. ``core/log/snapshot`` defines the file around them."""
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

@@ -1,7 +1,5 @@
 """Users, roles, tokens, recent denials and certificate expiry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.gateway.console.feed import Feed

@@ -1,7 +1,5 @@
 """The functions of an app, side by side, and their errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The Overview, and the pages of the cluster and of one node."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

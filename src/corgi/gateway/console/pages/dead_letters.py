@@ -1,7 +1,5 @@
 """Dead letters grouped by error, and retrying or dropping one, a selection, an error or all of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -1,7 +1,5 @@
 """The list of consumer groups, and one group: its lag, members and actions."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The actions on single jobs: cancel, run now, retry, and send a value."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

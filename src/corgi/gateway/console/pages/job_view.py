@@ -1,7 +1,5 @@
 """One job, by an ID of any form: what its page and the confirmations of its actions know about it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """A consumer group's jobs by state."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

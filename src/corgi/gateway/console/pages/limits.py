@@ -1,7 +1,5 @@
 """The limits and schedules of one topic with queues, and the action that changes a limit."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

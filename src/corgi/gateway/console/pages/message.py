@@ -1,7 +1,5 @@
 """One message: its history, value and headers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Mirrored topics."""
 
-from __future__ import annotations
-
 from corgi._internal import consumer_groups
 from corgi.gateway.console.visit import Result, View, Visit, page
 

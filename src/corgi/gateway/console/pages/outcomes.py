@@ -1,7 +1,5 @@
 """A job's page: its state, last error, next attempt, progress, steps and result."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

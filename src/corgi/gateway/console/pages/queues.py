@@ -1,7 +1,5 @@
 """Topics with queues, the hot, long and old queues and the workers of one of them, and one queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Delayed messages and recurring schedules."""
 
-from __future__ import annotations
-
 import time
 from typing import cast
 

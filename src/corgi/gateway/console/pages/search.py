@@ -1,7 +1,5 @@
 """The search for jobs in all queues, by ID, name, key or task ID."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi import CorgiError, TopicDescription

@@ -1,7 +1,5 @@
 """The list of topics, and one topic: its messages, settings and actions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """The secrets of a sign-in that has begun. A cookie holds them, so the browser may return to any gateway."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

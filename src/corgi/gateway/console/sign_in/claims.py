@@ -1,7 +1,5 @@
 """A gateway's claim to the renewal of a session, which the cluster grants to one gateway at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

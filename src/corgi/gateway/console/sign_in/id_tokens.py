@@ -1,7 +1,5 @@
 """The checks of an ID token (OpenID Connect Core, section 3.1.3.7). It completes a sign-in, and gives no rights."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from joserfc.errors import JoseError

@@ -3,8 +3,6 @@
 Requests run in threads of their own, so a provider that hangs delays nothing else. No error quotes a code or a token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -4,8 +4,6 @@ The access token is in the session cookie, as a local user's token is. A second 
 not signed: its owner could change it, but only the provider and the nodes decide what the tokens are worth.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from typing import NamedTuple, override

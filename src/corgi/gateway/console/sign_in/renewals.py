@@ -9,8 +9,6 @@ claim changes no cookie, like one whose renewal fails. Its request continues wit
 gets the new cookies from the other gateway.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

@@ -4,8 +4,6 @@ A poll whose reply is lost may have leased messages. Only for such a poll does t
 many attempts they cost.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

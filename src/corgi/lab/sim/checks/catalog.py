@@ -3,8 +3,6 @@
 A campaign fails if one of them has judged no case. ``docs/internals/simulation.md`` describes each.
 """
 
-from __future__ import annotations
-
 from corgi.lab.history.checks import CHECKS
 
 OF_STEPS = (

@@ -1,7 +1,5 @@
 """The check that a chunk holds exactly the batches that it replaces, and the view of a log as single batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 lazy from collections.abc import Callable
 

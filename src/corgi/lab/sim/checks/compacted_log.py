@@ -4,8 +4,6 @@ The model keeps every record that was ever appended, as the first replica applie
 transaction from the marker's bytes, and shares no logic with compaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf

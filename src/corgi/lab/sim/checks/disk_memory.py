@@ -1,7 +1,5 @@
 """The checks' own record of what is durable on one disk, independent of the node's view."""
 
-from __future__ import annotations
-
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 
 

@@ -4,8 +4,6 @@ A lease that ends a few milliseconds early is hard to observe as a client. This 
 by the true time at which each was created.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

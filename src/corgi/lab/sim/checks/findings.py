@@ -1,7 +1,5 @@
 """The violations of a run, and its counts of judged and excused cases. The first violation ends the run."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.ids import Ballot, NodeId, ballot_round

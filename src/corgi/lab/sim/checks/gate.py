@@ -1,7 +1,5 @@
 """The check that a Paxos group applies no command of a service before it has risen to ``levels.SERVED``."""
 
-from __future__ import annotations
-
 from corgi.base import levels
 from corgi.base.cluster.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import GroupId, Slot

@@ -3,8 +3,6 @@
 Each job has a unique name, which is its value. Each run of a handler returns a different result.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A partition's job state in a form that is equal in a primary and its standby."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from corgi.base.ids import TopicId

@@ -3,8 +3,6 @@
 A restart must find every synced record, unless a recovery superseded it, a snapshot covers it, or the disk was damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

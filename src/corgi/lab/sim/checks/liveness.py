@@ -3,8 +3,6 @@
 Soundness is read from the simulated hardware, never from a node's opinion. The check submits nothing itself.
 """
 
-from __future__ import annotations
-
 from itertools import combinations, permutations
 from typing import NamedTuple
 

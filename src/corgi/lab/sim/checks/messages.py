@@ -1,7 +1,5 @@
 """Checks of peer messages: their content must be durable, and a node that lost votes must not vote until recovered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from corgi.base.cluster.command import Buffer, iter_commands, peek_command, split_commands

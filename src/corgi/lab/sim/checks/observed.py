@@ -1,7 +1,5 @@
 """The view that the consensus checks have of processes and their cluster."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from corgi.base.ids import GroupId, NodeId

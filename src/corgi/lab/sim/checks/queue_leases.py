@@ -7,8 +7,6 @@ whichever node leads. A stalled process holds that belief until its session expi
 It also reports the cause of such an overlap before a third leader acts on it: the log has lost the worker's session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import cast
 

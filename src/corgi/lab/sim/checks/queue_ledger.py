@@ -4,8 +4,6 @@ Retention, ``cleanup="settled"`` and topic deletion remove messages, so reading 
 not show what consumers should have received.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Checks of the retry tables while a run proceeds: no attempt or backoff is lost, and no attempt is invented."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import NamedTuple

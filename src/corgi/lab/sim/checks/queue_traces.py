@@ -4,8 +4,6 @@ A trace may only claim what happened (``trace-wrong``). It must say how each con
 or that the history is unknown (``trace-incomplete``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from corgi.lab.history.model import AT_MOST_ONCE, HANDLING_DONE, HANDLING_FAILED, Violation

@@ -4,8 +4,6 @@
 workers hold messages of one queue, and ``queue_traces`` checks traces.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

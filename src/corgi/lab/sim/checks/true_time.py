@@ -8,8 +8,6 @@ its own interval:
 - Only **working time** counts towards lateness: a majority runs, and no other fault is in effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

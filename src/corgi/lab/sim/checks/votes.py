@@ -1,7 +1,5 @@
 """The chosen value of each slot, computed from durable votes and independently of the nodes' views."""
 
-from __future__ import annotations
-
 import math
 
 from corgi.base.cluster.replica_sets import ReplicaSet, changed, may_change_set

@@ -1,7 +1,5 @@
 """The check ``abandoned-wait``: every wait of a node's coroutines ends (``broker/service/driver``)."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from corgi.broker.service.driver import Routine

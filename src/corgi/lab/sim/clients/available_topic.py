@@ -6,8 +6,6 @@ must be in order. A message that was in flight when the majority was lost may st
 ahead of older messages in the spool.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A cut must be the state of all groups at one instant. A read may fail because of
 value or find that a value was freed.
 """
 
-from __future__ import annotations
-
 import math
 from typing import override
 

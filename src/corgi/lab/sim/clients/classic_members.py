@@ -5,8 +5,6 @@ is a register that must be linearizable, and it may not pass a message that no m
 the assignments within a generation, and verify that earlier generations are fenced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

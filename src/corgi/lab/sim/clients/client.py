@@ -1,7 +1,5 @@
 """The base of protocol-level clients: one connection, requests with timeouts, and failover to another node."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import override

@@ -4,8 +4,6 @@ Handlers take time, sometimes fail, and are recorded as soon as they end. A memb
 group is closed. A handler's results depend only on the message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Sequence

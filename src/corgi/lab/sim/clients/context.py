@@ -1,7 +1,5 @@
 """State that the clients of a run share: connections, known topics, the history, and when to stop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

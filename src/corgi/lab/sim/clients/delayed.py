@@ -3,8 +3,6 @@
 Each must be stored once, neither early nor late by true time, or never if it was cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress

@@ -7,8 +7,6 @@ starts its rate limits again, and may deliver what the worker has not received.
 At the end, the operator cancels the running job of an ordered key, and the prefetched one after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ A machine can be killed (its connections close), vanish (the nodes notice nothin
 affects the nodes or the history, and its coroutines are cancelled immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -5,8 +5,6 @@ be torn between them. At the end every node is read completely. Every acknowledg
 node, except in memory groups that, according to the ledger, continued after a majority lost votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import override
 

@@ -1,7 +1,5 @@
 """A model of the cluster that a mirror copies: one topic with gaps, transactions, a log start and a consumer group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from random import Random

@@ -4,8 +4,6 @@ Each group may have another leader or be stalled. The results for the other grou
 requested separately.
 """
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base import errors

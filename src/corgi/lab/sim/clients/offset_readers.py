@@ -3,8 +3,6 @@
 The focus ``gaps`` and the model of reads both use them. A reader must end while the transaction is still open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

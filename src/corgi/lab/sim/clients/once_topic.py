@@ -1,7 +1,5 @@
 """A topic with deduplicated publishes, a recurring schedule, reads by key and a pull receiver, and their checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The operator may also create a topic with more replicas, which all clients use.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 from typing import override

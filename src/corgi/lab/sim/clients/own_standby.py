@@ -1,7 +1,5 @@
 """A cluster as its own standby: a real mirror copies some of its topics under other names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress

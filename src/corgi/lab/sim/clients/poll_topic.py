@@ -4,8 +4,6 @@ A poller acknowledges a message, abandons it, extends its lease, or asks for a r
 stop polling, so a message must return soon after it has become visible, and not before.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

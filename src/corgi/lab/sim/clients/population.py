@@ -5,8 +5,6 @@ every group consumes all acknowledged messages and every transaction ends. The m
 offsets are read a last time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import override

@@ -1,7 +1,5 @@
 """Protocol-level producers: one that follows the idempotent rules, and one that never retries."""
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base import errors

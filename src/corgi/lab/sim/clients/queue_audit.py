@@ -1,7 +1,5 @@
 """The final audit of the queue topic: reads back its messages, dead letters, results and a sample of traces."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

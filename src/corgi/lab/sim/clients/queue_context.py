@@ -1,7 +1,5 @@
 """What the clients of the queue topic share: its settings, its history, and a view of the nodes' state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial

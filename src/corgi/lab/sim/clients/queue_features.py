@@ -1,7 +1,5 @@
 """The features that a run combines with its queue topic, and the topic settings that follow from them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from random import Random
 

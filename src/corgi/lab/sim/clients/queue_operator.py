@@ -1,7 +1,5 @@
 """The operator of the queue topic: resets groups, purges and inspects queues, and deletes and recreates the topic."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The publisher of the queue topic: immediate and delayed messages, atomic blocks, and one that kills its worker."""
 
-from __future__ import annotations
-
 import asyncio
 
 from corgi.base.errors import CorgiError

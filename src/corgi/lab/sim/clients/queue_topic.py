@@ -4,8 +4,6 @@ The workload draws from its own random streams. After publishing stops, every me
 time. The workers then leave, and an auditor reads everything back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -4,8 +4,6 @@ Each process is eventually killed, vanishes, stalls or stops gracefully, and is 
 sometimes fail. Some messages always fail, and some kill the worker that handles them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from dataclasses import dataclass

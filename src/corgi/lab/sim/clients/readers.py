@@ -1,7 +1,5 @@
 """Protocol-level readers: long polling, push subscriptions, end offset queries, and the final drain of a node."""
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base import errors

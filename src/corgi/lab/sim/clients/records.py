@@ -1,7 +1,5 @@
 """The records of simulated producers. Each has a unique identity, some have a key, and some of those are tombstones."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from random import Random

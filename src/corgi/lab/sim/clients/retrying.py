@@ -1,7 +1,5 @@
 """Repeating calls of the SDK while the cluster is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

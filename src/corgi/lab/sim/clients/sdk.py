@@ -4,8 +4,6 @@ An ``SdkClient`` publishes and consumes through ``corgi.client.core.Client``, wh
 retries and resubscribes. Its results are recorded in the history like those of every other client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Connections between simulated clients and nodes. They carry requests and responses as objects, in order."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from math import log
 from random import Random

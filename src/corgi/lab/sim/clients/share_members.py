@@ -6,8 +6,6 @@ that an accepted message is not redelivered, and that no key waits for a lock of
 fetches from the new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, override

@@ -3,8 +3,6 @@
 A message counts as published when the first replica applies it, so no consumer's delay blurs the judgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -5,8 +5,6 @@ Each request is one operation and is never retried; without a response its outco
 topic id, so a recreated topic must not contain the records of its predecessor.
 """
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.base import errors

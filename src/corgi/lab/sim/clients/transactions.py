@@ -5,8 +5,6 @@ that it commits, aborts or lets time out; a prepared message; or a transform, wh
 their inputs in one block. Some clients share a transactional name and so fence each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The workload of a run: topics created at the start and later, and all kinds of producers and readers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import override
 

@@ -4,8 +4,6 @@ The ``timers`` and ``polls`` workloads for 12 virtual seconds under clock faults
 clock is down for 9 s.
 """
 
-from __future__ import annotations
-
 from typing import override
 
 from corgi.lab.sim.clients.poll_topic import PollTopic

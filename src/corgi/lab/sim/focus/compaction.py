@@ -6,8 +6,6 @@ same table, and are not refused before their first message (``earliest-refused``
 (``not-compacted``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 No transfer changes an owner after a later coordinator has read the owners (``late-claim``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

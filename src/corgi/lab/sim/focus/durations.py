@@ -11,8 +11,6 @@ restart just before the end.
 It ends on time (``duration-early``, ``duration-late``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import override

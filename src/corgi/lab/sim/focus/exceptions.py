@@ -5,8 +5,6 @@ changed. Now and then one is raised while a replica applies a command, which sto
 Nothing may be lost or repeated beyond what the usual checks allow, and all work must finish.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, override

@@ -9,8 +9,6 @@ A group gets only its matches (``filter-leak``), all of them (``filter-loss``), 
 without a worker counts exactly those (``filter-count``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress

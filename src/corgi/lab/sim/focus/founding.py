@@ -1,7 +1,5 @@
 """The focus on nodes that start with empty disks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from random import Random

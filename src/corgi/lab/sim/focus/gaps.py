@@ -8,8 +8,6 @@ Every reader ends while the transaction is open. It has each remaining message (
 committed (``gap-uncommitted``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import count

@@ -9,8 +9,6 @@ Three nodes grow to six, and get more Paxos groups, while topics with skewed tra
 Once nothing moves, no node has over 1.5 times the mean in the traffic that it leads, or in live bytes (``unbalanced``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

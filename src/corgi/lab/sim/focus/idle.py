@@ -9,8 +9,6 @@ limit, a delay, a schedule or a transaction timeout.
 Each takes effect on every replica without any request (``idle-timer``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

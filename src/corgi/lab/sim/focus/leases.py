@@ -6,8 +6,6 @@ A job has no more attempts than the consumers have started, received, or lost th
 not start during a timed lease (``lease-broken``), nor in a process that has acknowledged it (``lease-repeated``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ Each write takes at most 2 s (``limping-gap``). The node loses its leadership (`
 reported (``limping-unnamed``). Then leaders stay, and with equal faults they never change (``limping-takeover``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

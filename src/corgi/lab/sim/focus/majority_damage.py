@@ -7,8 +7,6 @@ A node serves the chosen value or an error (``invented-value``). A reader skips 
 (``silent-loss``), and only damaged values are reported as lost (``false-loss``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -5,8 +5,6 @@ The source has gaps, transactions and trims. Another client tries to publish to 
 The messages, offsets, log starts and cursors equal the source's (``mirror-differs``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from typing import override

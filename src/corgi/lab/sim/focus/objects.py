@@ -5,8 +5,6 @@ The store may also be empty, and a failed request may take effect later.
 Every object that an index refers to exists (``object-missing``), and in the end no other does (``object-orphaned``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ Links carry at most 1.2 times the stored bytes (``overload-copies``). A small wr
 (``overload-latency``), and no node takes over from a leader (``overload-takeover``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -10,8 +10,6 @@ one receipt (``receipt-count``). Old and new consumer groups count only committe
 (``miscounted-jobs``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Mapping

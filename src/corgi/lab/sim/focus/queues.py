@@ -4,8 +4,6 @@ The queue workload for seven virtual seconds, while leaders are deposed, stopped
 lost. A seed takes a few seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, override
 

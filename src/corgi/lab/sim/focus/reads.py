@@ -7,8 +7,6 @@ A barrier passes only once its node has applied every slot that any node had app
 its node's earlier write (``read-before-write``).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace

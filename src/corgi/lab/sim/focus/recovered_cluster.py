@@ -4,8 +4,6 @@ The product's recovery reads and writes real folders, so the disks pass through 
 ids affect no event. The old cluster continues as a separate history, like nodes that nobody has switched off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

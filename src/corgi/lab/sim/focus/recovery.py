@@ -9,8 +9,6 @@ disk had been replaced (``recovery-lost``). The reported end divides old message
 (``stale-receipt``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ confirmed cancellation (``outcome-wrong``). A stored batch has one callback (``c
 ended (``callback-early``), which names those that failed (``callback-wrong``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable

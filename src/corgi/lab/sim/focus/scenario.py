@@ -1,7 +1,5 @@
 """The base class of a focus: a short run of one workload on a small cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 from typing import ClassVar

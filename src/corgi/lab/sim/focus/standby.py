@@ -10,8 +10,6 @@ settlements, backoffs, leases, pauses, timers and schedules (``standby-differs``
 (``handover-repeats``). The former primary no longer changes (``handover-open``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress

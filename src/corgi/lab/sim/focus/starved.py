@@ -7,8 +7,6 @@ Takeovers cease (``starved-takeovers``), no clock is blamed (``starved-clock``),
 (``starved-repeat``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

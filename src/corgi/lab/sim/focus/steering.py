@@ -8,8 +8,6 @@ Neither a job nor the next of its key starts during the wait (``wait-early``), a
 duplicate is refused (``dedup-twice``), with the first receipt (``dedup-receipt``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace

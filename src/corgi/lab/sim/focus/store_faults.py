@@ -10,8 +10,6 @@ Nothing is committed or deleted while the clone owns the store (``object-of-anot
 its own uploads (``object-hold``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace

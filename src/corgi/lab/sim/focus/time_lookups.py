@@ -6,8 +6,6 @@ timestamp on any node.
 Each answer agrees with a scan of the model (``time-lookup``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import override

@@ -1,7 +1,5 @@
 """The focus on transactional clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -9,8 +9,6 @@ Once a change is acknowledged, the connected nodes decide by it and have closed 
 all nodes (``access-not-granted``, ``access-not-revoked``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -3,8 +3,6 @@
 Every member of a chosen replica set has a copy, unless it has lost its disk (``voter-without-copy``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace

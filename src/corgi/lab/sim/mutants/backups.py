@@ -1,7 +1,5 @@
 """Mutants that make a backup inconsistent or incomplete."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Mutants of the merging of batches into chunks, and of their readers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

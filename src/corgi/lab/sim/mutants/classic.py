@@ -1,7 +1,5 @@
 """Mutants of consumer groups that use Kafka's classic protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

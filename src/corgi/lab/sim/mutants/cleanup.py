@@ -1,7 +1,5 @@
 """Mutants that make ``cleanup="settled"`` delete messages too early."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

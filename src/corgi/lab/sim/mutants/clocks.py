@@ -1,7 +1,5 @@
 """Mutants of the cluster's date and of each Paxos group's elapsed time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of compaction with transactions, of lookups by time, and of timers in an idle cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

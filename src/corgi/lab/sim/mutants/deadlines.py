@@ -1,7 +1,5 @@
 """Mutants that move a deadline, which only the checks by true time can detect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Mutants of delayed messages: published early, twice or out of order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

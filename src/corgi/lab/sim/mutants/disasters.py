@@ -1,7 +1,5 @@
 """Mutants of what happens after a majority has lost data: repairs of values, and `corgi cluster recover`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants of the filters of consumer groups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.broker.queues.filtering.matching import Marks

@@ -1,7 +1,5 @@
 """Mutants that let empty disks pass for a new cluster, or a new cluster serve too early."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.broker.replication.gate import Gate

@@ -1,7 +1,5 @@
 """Mutants of reads in partitions with gaps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.ids import Offset

@@ -1,7 +1,5 @@
 """Mutants of consumer groups and transactions. Each breaks one rule of ADR 8 or 9."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants that skip work which has become due, or tell a spare follower too much."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

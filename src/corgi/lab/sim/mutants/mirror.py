@@ -1,7 +1,5 @@
 """Mutants of mirrored topics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of deduplication, schedules, reads by key and the pull receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

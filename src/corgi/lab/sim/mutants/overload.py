@@ -1,7 +1,5 @@
 """Mutants that mistake overload for failure, or a half-broken node for a sound one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.broker.links.transit import Transit

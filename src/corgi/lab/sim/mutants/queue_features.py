@@ -1,7 +1,5 @@
 """Mutants of the features around queues: retention, resets, the key index and traces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

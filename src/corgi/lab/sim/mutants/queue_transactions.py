@@ -1,7 +1,5 @@
 """Mutants of transactions in topics with queues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.broker.queues.dispatch.scanner import Scanner

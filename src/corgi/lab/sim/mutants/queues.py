@@ -1,7 +1,5 @@
 """Mutants of queue topics. Each breaks one rule of ADR 13."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of the barriers that write nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants of log starts and end offset queries, including queries that span Paxos groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of the outcomes of submitted jobs, and of batches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from corgi.base.jobs.settlements import Cause

@@ -1,7 +1,5 @@
 """Mutants that survive an exception without discarding what it has left half changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.broker.queues.led_partitions import LedPartitions

@@ -1,7 +1,5 @@
 """Mutants that lose, duplicate or reorder spooled messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

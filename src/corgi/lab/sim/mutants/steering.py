@@ -1,7 +1,5 @@
 """Mutants of postponing jobs, running them now and cancelling them, and of the deduplication IDs that they carry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of storage: restarts, lost and damaged disks, snapshots and compaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any

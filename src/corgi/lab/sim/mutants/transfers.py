@@ -1,7 +1,5 @@
 """Mutants that let a deposed coordinator change the owner of a unit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from corgi.core.state.consumers.coordinators import Coordinators

@@ -1,7 +1,5 @@
 """Mutants of the user directory: changes that are acknowledged before, or without, being enforced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Before the signature is verified, a token only selects among the configured prov
 carry or point to a key, such as ``jwk`` and ``jku``, are ignored. An error quotes claims, but never the token.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

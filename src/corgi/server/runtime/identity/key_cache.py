@@ -4,8 +4,6 @@ Invariant: at most one fetch runs at a time, and fetches begin at least FETCH_IN
 After a failure they are further apart, and none begins during a pause that the provider has requested.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

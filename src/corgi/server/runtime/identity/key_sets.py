@@ -1,7 +1,5 @@
 """The public keys of a provider: where they come from, and their copy in the data folder. These calls block."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import warnings

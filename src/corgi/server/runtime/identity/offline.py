@@ -1,7 +1,5 @@
 """The check of one access token without a node, by this machine's clock."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A node's verification of access tokens, in a thread and with bounded queues."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

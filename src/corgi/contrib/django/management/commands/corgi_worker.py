@@ -1,7 +1,5 @@
 """``manage.py corgi_worker``: run tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

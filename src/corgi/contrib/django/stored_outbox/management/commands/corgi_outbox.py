@@ -1,7 +1,5 @@
 """``manage.py corgi_outbox``: the status of a stored outbox, a relay, or an operator's confirmation."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from contextlib import closing
 from typing import Any
