@@ -16,6 +16,7 @@ pytest_plugins = [
     "suites.alone",
     "suites.contained_errors",
     "suites.durations",
+    "suites.eager_tasks",
     "suites.isolation",
     "suites.journal",
     "suites.known_issues",

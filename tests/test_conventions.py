@@ -153,6 +153,12 @@ def complaints_about_decoders(text: str) -> Iterator[str]:
         yield from visit(ast.parse(text), False)
 
 
+def complaints_about_tasks(text: str) -> Iterator[str]:
+    """Check that tasks start through ``start_task``, so that a loop's task factory does not decide when they start."""
+    for call in re.findall(r"\b(?:asyncio|\w*loop(?:\(\))?)\.create_task\(", text):
+        yield f"calls {call}...): use start_task"
+
+
 def complaints_about_pins(text: str) -> Iterator[str]:
     """Check that every requirement has an exact version and at least one hash, and that no line names an index."""
     for entry in re.sub(r"\\\n", " ", text).splitlines():
@@ -290,6 +296,18 @@ def test_decoders_are_safe_in_threads() -> None:
 )
 def test_an_import_of_a_test_module_is_noticed(text: str, count: int) -> None:
     assert len(list(complaints_about_imports(text))) == count
+
+
+@pytest.mark.parametrize(
+    ("text", "count"), [("asyncio.create_task(a)", 1), ("self._loop.create_task(a)", 1), ("start_task(a)", 0)]
+)
+def test_a_bare_task_is_noticed(text: str, count: int) -> None:
+    assert len(list(complaints_about_tasks(text))) == count
+
+
+def test_tasks_start_through_one_function() -> None:
+    files = sorted(set(SOURCE.rglob("*.py")) - {SOURCE / "client/tasks.py"})
+    assert not [line for path in files for line in told(path, complaints_about_tasks(text_of(path)))]
 
 
 def test_no_test_module_is_imported() -> None:

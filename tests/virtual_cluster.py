@@ -69,14 +69,16 @@ class VirtualCluster:
                 self.run(eventually(self._is_ready))
                 yield self
             finally:
-                finished = [loop.wind_up(loop.create_task(self._end_process())) for loop in self._loops]
+                finished = [
+                    loop.wind_up(loop.create_task(self._end_process(), eager_start=False)) for loop in self._loops
+                ]
                 sys.set_asyncgen_hooks(*hooks)
         assert all(finished), "a task ignores its cancellation"
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Advance the time until a coroutine ends, and return its result."""
         __tracebackhide__ = True
-        task = self._main.create_task(coroutine)
+        task = self._main.create_task(coroutine, eager_start=False)
         began = self.now - self._leapt_s
         events_max = self.world.events + HANG_EVENTS
         while not task.done():

@@ -74,6 +74,7 @@ from corgi.client.results.snapshots import (
     snapshot_of,
     submitted_id,
 )
+from corgi.client.tasks import start_task
 from corgi.client.trace_context import handled_from, with_current_trace
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json
@@ -199,6 +200,7 @@ __all__ = [
     "setting_text",
     "settler_of",
     "snapshot_of",
+    "start_task",
     "submit_outbox_job",
     "submitted_id",
     "topic_name",

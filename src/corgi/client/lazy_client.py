@@ -9,6 +9,7 @@ import logging
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Connecting, Corgi, connect_with_memory
+from corgi.client.tasks import start_task
 
 logger = logging.getLogger("corgi.jobs")
 CHECK_S = 1.0  # how often to check for another cluster at the same addresses
@@ -32,7 +33,7 @@ class LazyClient:
         """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
         task, loop = self._dialing, asyncio.get_running_loop()
         if task is None or task.get_loop() is not loop or (task.done() and _open_client(task) is None):
-            task = self._dialing = loop.create_task(self._dial())
+            task = self._dialing = start_task(self._dial(), loop=loop)
             task.add_done_callback(_open_client)  # retrieves the error, in case that every caller has gone
         if not task.done():
             await asyncio.wait((task,))
@@ -60,7 +61,7 @@ class LazyClient:
         if error is not None and error.code == "wrong-cluster":
             logger.warning("connecting again, because another cluster has taken the addresses: %s", error.message)
             # Unlike close(), this does not wait for the old cluster.
-            self._aborting = loop.create_task(mq.__aexit__(type(error), error, None))
+            self._aborting = start_task(mq.__aexit__(type(error), error, None), loop=loop)
         elif not mq.closed:
             loop.call_later(CHECK_S, self._check, mq)
 

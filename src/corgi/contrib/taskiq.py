@@ -27,7 +27,7 @@ from taskiq.serializers import JSONSerializer
 from taskiq.utils import maybe_awaitable
 
 from corgi import Corgi, CorgiError, Received
-from corgi._internal import allows_attempt, with_current_trace
+from corgi._internal import allows_attempt, start_task, with_current_trace
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, record_retry, start
@@ -132,14 +132,14 @@ class CorgiBroker(AsyncBroker):
         source.resume()
         if self._endings is None:
             endings = Endings(self._connection, lambda: self._topics, self._options)
-            self._endings = asyncio.create_task(endings.serve(self._record_ending))
+            self._endings = start_task(endings.serve(self._record_ending))
         is_first = True  # Taskiq can end the iteration before it starts its only task, which the drain must not return
         try:
             while True:
                 for received in await source.receive(1, None):
                     task_id = (received.header("id") or b"").decode(errors="replace")
                     if received.exhausted:
-                        await asyncio.create_task(self._give_up(task_id, received, lost_workers(received)))
+                        await start_task(self._give_up(task_id, received, lost_workers(received)))
                         continue
                     # The middleware starts the other tasks. It cannot recognise a message of another publisher.
                     if (is_first or not task_id) and not await start(received):
@@ -176,7 +176,7 @@ class CorgiBroker(AsyncBroker):
         if allows_attempt(received.attempt + 1, self._options.attempts):
             _ = received.retry(reason=error)
         else:
-            giving_up = asyncio.create_task(self._give_up(task_id, received, error))
+            giving_up = start_task(self._give_up(task_id, received, error))
             self._giving_up.add(giving_up)
             giving_up.add_done_callback(self._giving_up.discard)
 

@@ -12,7 +12,7 @@ from litestar.di import Provide
 from litestar.types import ControllerRouterHandler, Scope
 
 from corgi import Corgi
-from corgi._internal import DECODER_LOCK
+from corgi._internal import DECODER_LOCK, start_task
 from corgi.gateway.api.group_warnings import WARNING_HEADER
 from corgi.gateway.api.routes import api_router
 from corgi.gateway.bodies import GatewayRequest
@@ -83,7 +83,7 @@ async def _maintained(gateway: Gateway) -> AsyncIterator[None]:
             await asyncio.sleep(SWEEP_S)
             gateway.pool.sweep(asyncio.get_running_loop().time())
 
-    sweeping = asyncio.create_task(sweep())
+    sweeping = start_task(sweep())
     try:
         yield
     finally:

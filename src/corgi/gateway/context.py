@@ -8,6 +8,7 @@ from litestar.connection import ASGIConnection
 from litestar.types import Scope
 
 from corgi import Corgi
+from corgi._internal import start_task
 from corgi.gateway.callers import Credentials, credentials_of
 from corgi.gateway.feeds import Feeds
 from corgi.gateway.limits import DECODED_BYTES_MAX
@@ -80,7 +81,7 @@ class Gateway:
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Run work that outlasts its request. It should end soon after ``stopping`` is set."""
-        task = asyncio.create_task(work)
+        task = start_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 

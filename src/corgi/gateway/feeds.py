@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from corgi import Corgi, Message
+from corgi._internal import start_task
 from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.limits import MIB
 from corgi.gateway.messages import StoredMessage, to_json
@@ -48,7 +49,7 @@ class Feed:
         self._recent: dict[int, list[Entry]] = {}  # each list has every message from its first one on
         self._batches: deque[tuple[int, int, int]] = deque()  # partition, messages and bytes, oldest first
         self._bytes = 0
-        self._task: asyncio.Task[None] | None = asyncio.create_task(self._follow())
+        self._task: asyncio.Task[None] | None = start_task(self._follow())
 
     def recent(self, partition: int, offset: int, limit: int) -> list[Entry]:
         """Return messages from ``offset`` on, or none if the feed does not reach back that far."""

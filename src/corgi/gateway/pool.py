@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 
 from corgi import TLS, Corgi, Verdict, connect
-from corgi._internal import LeaseTerms, Lender, QueueClients, connect_with_memory, settler_of
+from corgi._internal import LeaseTerms, Lender, QueueClients, connect_with_memory, settler_of, start_task
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.gateway.callers import ANONYMOUS, Credentials
@@ -165,7 +165,7 @@ class ClientPool:
         loop = asyncio.get_running_loop()
         caller = Caller(credentials, loop.time())
         self._callers[caller] = None
-        caller.connecting = loop.create_task(self._connect(caller))
+        caller.connecting = start_task(self._connect(caller), loop=loop)
         caller.connecting.add_done_callback(lambda task: self._connected(caller, task))
         return caller
 
@@ -207,7 +207,7 @@ class ClientPool:
     def _remove(self, caller: Caller) -> None:
         self._retire(caller)
         del self._callers[caller]
-        task = asyncio.create_task(_close(caller))
+        task = start_task(_close(caller))
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 

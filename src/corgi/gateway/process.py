@@ -5,6 +5,7 @@ import os
 import signal
 from collections.abc import Callable
 
+from corgi._internal import start_task
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import prepare_process, serve
 from corgi.server.notify import Notifier
@@ -23,7 +24,7 @@ async def serve_until_stopped(options: GatewayOptions, on_ready: Callable[[str],
         async with serve(options) as running:
             on_ready(running.url)
             notifier.ready(f"the gateway is listening on {running.url}")
-            ticking = asyncio.create_task(notifier.keep_ticking())
+            ticking = start_task(notifier.keep_ticking())
             try:
                 await stop.wait()
             finally:

@@ -10,6 +10,7 @@ from typing import NamedTuple, override
 
 import uvicorn
 
+from corgi._internal import start_task
 from corgi.base.cluster.address import Address
 from corgi.base.errors import CorgiError
 from corgi.gateway.app import create_app
@@ -65,7 +66,7 @@ async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -
                 await server.serve([listener])
                 await server.drop_connections()
 
-        serving = asyncio.create_task(run())
+        serving = start_task(run())
         try:
             await asyncio.wait([serving, server.listening], return_when=asyncio.FIRST_COMPLETED)
             if serving.done():

@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from corgi.base.errors import CorgiError
 from corgi.base.support.formatting import plural
+from corgi.client.tasks import start_task
 from corgi.mirror.copier import Copier
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
@@ -66,7 +67,7 @@ class FinalMessages:
             if copies[at.place].end < bounds[at.place].stable:
                 partition = Partition(at.topic, infos[at.topic.name], at.partition)
                 copier.lanes.setdefault(partition.leader.lane, []).append(partition)
-        lanes = [asyncio.create_task(copier.run(lane)) for lane in copier.lanes]
+        lanes = [start_task(copier.run(lane)) for lane in copier.lanes]
         try:
             return await self.catch_up(bounds, despite_stopped=True)
         finally:

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from corgi.broker.peers.progress import MachineReading
+from corgi.client.tasks import start_task
 from corgi.server import logs
 from corgi.server.runtime.client_limit import NO_FILES
 from corgi.server.runtime.drive import Driver
@@ -20,7 +21,7 @@ CPU_READINGS = 5  # the CPU share is the mean over this many readings
 @contextlib.contextmanager
 def watching_machine(driver: Driver) -> Iterator[None]:
     """Report to the node periodically, for the duration of the block."""
-    task = asyncio.create_task(_watch(driver))
+    task = start_task(_watch(driver))
     try:
         yield
     finally:

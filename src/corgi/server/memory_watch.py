@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from corgi.base.limits import MIB
 from corgi.broker.node.memory_use import Sizes, StateSizes, estimate, no_sizes
 from corgi.broker.node.node import Node
+from corgi.client.tasks import start_task
 from corgi.server import logs
 from corgi.server.runtime.memory import MemoryFiles, release_free_memory
 
@@ -33,7 +34,7 @@ async def watching_memory(node: Node, files: MemoryFiles) -> AsyncIterator[None]
     states = StateSizes(node.changes.watch().take)
     sizes = await _estimate(node, states)
     node.services.memory.update(reading, sizes)
-    task = asyncio.create_task(_watch(node, files, sizes, states))
+    task = start_task(_watch(node, files, sizes, states))
     try:
         yield
     finally:

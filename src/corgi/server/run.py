@@ -19,6 +19,7 @@ from corgi.base.cluster.incarnation import Incarnation
 from corgi.base.errors import CorgiError
 from corgi.broker.node.node import Node
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
+from corgi.client.tasks import start_task
 from corgi.server import logs
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
@@ -166,10 +167,10 @@ class _NodeProcess:
             members=len(config.everyone), groups=folder.groups, recovering=folder.recovering, software=self._software,
         )  # fmt: skip
         driver = assemble(config, folder, software=self._software, disk=self._disk, accept_loss=self._accept_loss)
-        serving = asyncio.create_task(self._serve(driver))
-        stop_requested = asyncio.create_task(self._stop.wait())
-        must_rejoin = asyncio.create_task(self._must_rejoin(driver))
-        notifying = asyncio.create_task(self._notifier.keep_ticking())
+        serving = start_task(self._serve(driver))
+        stop_requested = start_task(self._stop.wait())
+        must_rejoin = start_task(self._must_rejoin(driver))
+        notifying = start_task(self._notifier.keep_ticking())
         try:
             await asyncio.wait({serving, stop_requested, must_rejoin}, return_when=asyncio.FIRST_COMPLETED)
             if self._stop.is_set() and not serving.done():
@@ -221,10 +222,10 @@ class _NodeProcess:
             took_s = time.monotonic() - began
             logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
             self._warn_of_listeners()
-            stack.callback(asyncio.create_task(self._warn_if_alone(driver)).cancel)
-            stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
+            stack.callback(start_task(self._warn_if_alone(driver)).cancel)
+            stack.callback(start_task(self._stop_if_removed(driver)).cancel)
             if self._supervisor is not None:
-                stack.callback(asyncio.create_task(self._stop_when_told(self._supervisor)).cancel)
+                stack.callback(start_task(self._stop_when_told(self._supervisor)).cancel)
             await driver.wait_for_incarnation()
             if (
                 driver.peers.gate.found.is_set()

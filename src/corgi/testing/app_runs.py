@@ -21,6 +21,7 @@ from corgi.client.consume.handlers.runner import RunStatistics
 from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.shapes import Shape, shape_of, timeouts_of
 from corgi.client.flows.replay.turns import Wait
+from corgi.client.tasks import start_task
 from corgi.server.runtime.drive import Driver
 from corgi.testing.clock import JUMP_MS_MAX, VirtualClock, hurry
 from corgi.testing.node_survey import DUE_MS, Place, Survey, survey_of
@@ -70,7 +71,7 @@ class AppRuns:
         stop = asyncio.Event()
         worker = AppRun(await app.client(), app._selected(only), app._hooks, app._concurrency, stop)
         self._runs.append(run := _Run(app, worker, self._clock.skipped_ms + limit_ms, awaited))
-        moving = asyncio.create_task(self._move(run))
+        moving = start_task(self._move(run))
         moving.add_done_callback(lambda _: stop.set())
         try:
             statistics = await worker.run(until_idle=False)

@@ -19,6 +19,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done, stderr_console
 from corgi.cli.terminal import format_duration, one_line, plural, say
+from corgi.client.tasks import start_task
 lazy from corgi.base.cluster.address import parse_address
 lazy from corgi.base.mirroring.mirrors import CORGI_SCHEMES
 lazy from corgi.cli.copies.mirror_report import print_report
@@ -215,7 +216,7 @@ def run_(
                 if metrics is not None:
                     watchers.append(stack.enter_context(_metrics(mirror.totals, metrics)))
                 if watchers:
-                    stack.callback(asyncio.create_task(_watch(mq, mirror.has_topic, watchers)).cancel)
+                    stack.callback(start_task(_watch(mq, mirror.has_topic, watchers)).cancel)
                 await mirror.run()
         return Exit.OK
 

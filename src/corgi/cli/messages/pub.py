@@ -23,6 +23,7 @@ from corgi.cli.messages.input_files import STDIN, check_encoding, unreadable
 from corgi.cli.messages.input_lines import KeyOf, key_reader, read_chunks
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import plural, say
+from corgi.client.tasks import start_task
 lazy from corgi.base.topics.topic_settings import ParsedSettings
 lazy from corgi.client.arguments import seconds, topic_name
 lazy from corgi.client.corgi import Corgi
@@ -303,7 +304,7 @@ class _Publisher:
             storing = mq.publish(
                 self._topic, value, key=key, headers=self._headers, partition=self._partition, **options
             )
-            self._open.append((_PendingTimer(asyncio.create_task(storing)), number))
+            self._open.append((_PendingTimer(start_task(storing)), number))
             self.bytes += len(value)
             return
         while True:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from corgi.base.cluster.address import LOOPBACK, Address
 from corgi.base.errors import CorgiError
 from corgi.cli.terminal import say
+from corgi.client.tasks import start_task
 from corgi.gateway.options import GATEWAY_PORT, GatewayOptions
 from corgi.server.exposure import Exposure
 lazy from corgi.cli.programs.demo_traffic import run_demo
@@ -32,7 +33,7 @@ def console(
         # These are the options of a gateway on the loopback, without TLS and logins, wherever the listener is bound.
         options = GatewayOptions(servers, allowed_hosts=exposure.host_names, schema_registry=schema_registry)
         address = Address(exposure.local_host, listener.getsockname()[1])
-        task = loop.create_task(_serve(options, listener, address, demo=demo))
+        task = start_task(_serve(options, listener, address, demo=demo), loop=loop)
 
         def run() -> None:
             with contextlib.suppress(asyncio.CancelledError):

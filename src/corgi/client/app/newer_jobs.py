@@ -17,6 +17,7 @@ from corgi.client.consume.delivered import Delivered, location
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.wire.declaration_messages import DeclareReply
 
 logger = logging.getLogger("corgi.client")
@@ -61,7 +62,7 @@ class NewerJobs:
         if is_overdue and is_current and not self._has_worker_for(sent):
             return Rejected(f"{loss}, and no newer worker took the job within a day; deploy one, and retry the job")
         if (is_overdue or self._own not in self._declared.types) and not is_current and self._asking is None:
-            self._asking = shell.loop.create_task(self._ask())
+            self._asking = start_task(self._ask(), loop=shell.loop)
         if now >= self._warned_at + WARNING_INTERVAL_S:
             self._warned_at = now
             logger.warning("%s waits for a worker with newer code: %s", location(job), loss)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, override
 
 from corgi.client.app.function import Function
 from corgi.client.consume.handler_run import HandlerRun
+from corgi.client.tasks import start_task
 lazy from corgi.base.jobs.declarations import Declaration
 lazy from corgi.client.app.declarations import GROUP, prepare_worker
 lazy from corgi.client.app.function_handler import FunctionHandler
@@ -85,7 +86,7 @@ class AppRun(HandlerRun):
 
     async def _execute(self, stop: asyncio.Event) -> RunStatistics:
         self._awaits_topics = True
-        preparing, stopping = asyncio.create_task(self._prepare()), asyncio.create_task(stop.wait())
+        preparing, stopping = start_task(self._prepare()), start_task(stop.wait())
         try:
             await asyncio.wait((preparing, stopping), return_when=asyncio.FIRST_COMPLETED)
         finally:

@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from corgi.base.errors import Code, CorgiError, write_error
+from corgi.client.tasks import start_task
 lazy from corgi.client.blocking.limits import Limit, limit_s
 lazy from corgi.client.consume.handlers.threads import ExitRequest
 lazy from corgi.client.core.options import ClientOptions
@@ -281,7 +282,7 @@ class Calls:
         if self.is_refusing:
             call.finish(None, _closed_during_call())
         else:
-            call.task = self._loop.create_task(self._serve(call, function))
+            call.task = start_task(self._serve(call, function), loop=self._loop)
             self._tasks.add(call.task)
 
     async def _serve[T](self, call: Call[T], function: Callable[[], Awaitable[T]]) -> None:

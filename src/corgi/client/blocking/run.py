@@ -7,6 +7,7 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.handlers.runner import RunStatistics
+from corgi.client.tasks import start_task
 
 STOP_POLL_S = 0.05
 
@@ -27,7 +28,7 @@ async def run_in_threads(
             await asyncio.sleep(STOP_POLL_S)
         stopped.set()
 
-    watcher = None if stop is None else asyncio.create_task(watch(stop))
+    watcher = None if stop is None else start_task(watch(stop))
     try:
         return await run(handler, **{**options, "threads": True, "stop": stopped})
     finally:

@@ -27,6 +27,7 @@ from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, log_exception, traceback_in, traceback_of
 from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.hosts import sentry
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
@@ -223,7 +224,7 @@ class FailureHandler:
         )
 
     def _track(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._shell.loop.create_task(write)
+        task = start_task(write, loop=self._shell.loop)
         self._moves[task] = False
         task.add_done_callback(self._moves.pop)
         return task

@@ -8,6 +8,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.topics.part_names import batches_name, is_batches_name
 from corgi.client.arguments import StartAt
+from corgi.client.tasks import start_task
 lazy from corgi.base.jobs.declarations import Declaration
 lazy from corgi.client.admin.topics import Topics
 lazy from corgi.client.codecs import Codec
@@ -171,7 +172,7 @@ async def _beside(runner: HandlerRunner, work: Coroutine[Any, Any, None]) -> Asy
         if not task.cancelled() and (error := task.exception()) is not None:
             runner.abort(error)
 
-    task = asyncio.create_task(work)
+    task = start_task(work)
     task.add_done_callback(ended)
     try:
         yield

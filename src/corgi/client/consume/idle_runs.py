@@ -19,6 +19,7 @@ from corgi.base.ids import TopicId
 from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.client.admin.topics import Topics
 from corgi.client.messages import TopicDescription
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
@@ -60,8 +61,8 @@ class IdleRuns:
         """Watch a run during the block. ``stop`` ends it early. Raises CorgiError if it could not be watched."""
         self._runs.append(run)
         if self._watcher is None or self._watcher.done():
-            self._watcher = asyncio.create_task(self._watch())
-        forwarding = asyncio.create_task(_forward(stop or run.stop, run.stop))
+            self._watcher = start_task(self._watch())
+        forwarding = start_task(_forward(stop or run.stop, run.stop))
         try:
             yield
         finally:

@@ -15,6 +15,7 @@ from corgi.client.consume.handlers.runner import HandlerRunner, Handlers, RunSta
 from corgi.client.consume.patterns import TopicSelection
 from corgi.client.consume.source import Source
 from corgi.client.core.routing import TopicRoute
+from corgi.client.tasks import start_task
 
 logger = logging.getLogger("corgi.client")
 LIST_S = 2.0
@@ -60,9 +61,9 @@ class PatternRun:
         await self._selection.refresh()
         if not self._selection.routes:
             logger.warning("no topic matches %s yet; waiting for one", self._selection.description)
-        helpers = [asyncio.create_task(self._guarded(self._follow))]
+        helpers = [start_task(self._guarded(self._follow))]
         if stop is not None:
-            helpers.append(asyncio.create_task(self._end_on(stop)))
+            helpers.append(start_task(self._end_on(stop)))
         try:
             await self._ending.wait()
             helpers[0].cancel()
@@ -87,7 +88,7 @@ class PatternRun:
                 if queues in self._sources:
                     self._sources[queues].follow(self._routes(queues=queues))
                 elif queues not in self._tasks and self._routes(queues=queues):
-                    self._tasks[queues] = asyncio.create_task(self._guarded(partial(self._consume, queues=queues)))
+                    self._tasks[queues] = start_task(self._guarded(partial(self._consume, queues=queues)))
             await asyncio.sleep(LIST_S + LIST_S_PER_TOPIC * self._selection.listed)
             await self._refresh()
 

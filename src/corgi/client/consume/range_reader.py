@@ -14,6 +14,7 @@ from corgi.base.limits import KIB, MIB
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Start, Subscription
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.client.transport.fetching import PIECE_BYTES, FetchTarget, Piece, fetch
 from corgi.client.transport.shell import Shell
 
@@ -25,7 +26,7 @@ FEW = 100  # with this few offsets left, fetch the rest without waiting
 
 def start_fetch(shell: Shell, place: FetchTarget, position: int, *, committed: bool) -> asyncio.Task[Piece]:
     """Start fetching the first piece."""
-    return shell.loop.create_task(fetch(shell, place, position, committed=committed, bytes_max=FIRST_BYTES))
+    return start_task(fetch(shell, place, position, committed=committed, bytes_max=FIRST_BYTES), loop=shell.loop)
 
 
 def cancel_fetch(fetching: asyncio.Task[Piece]) -> None:
@@ -69,8 +70,8 @@ async def read_range(
                 stream.error is not None or stop - position <= FEW or not await _within(QUIET_S, wakeup)
             ):
                 bytes_max = 1 if stream.error is None else PIECE_BYTES
-                fetching = shell.loop.create_task(
-                    fetch(shell, place, position, committed=committed, bytes_max=bytes_max)
+                fetching = start_task(
+                    fetch(shell, place, position, committed=committed, bytes_max=bytes_max), loop=shell.loop
                 )
                 fetching.add_done_callback(lambda _: wakeup.set())
             await wakeup.wait()

@@ -17,6 +17,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from corgi.client.tasks import start_task
+
 logger = logging.getLogger("corgi.client")
 PING_S = 0.1  # the shortest interval between two checks of the shared thread, unless a job is retried
 
@@ -58,7 +60,7 @@ class SharedThread:
         if (is_retry or now >= self._due_at) and (self._check is None or self._check.done()):
             self._due_at = now + PING_S
             in_thread = importlib.import_module("asgiref.sync").sync_to_async(_for_each_connection)
-            self._check = asyncio.create_task(in_thread(_close_if_broken), context=self._context.copy())
+            self._check = start_task(in_thread(_close_if_broken), context=self._context.copy())
         if self._check is not None and not self._check.done():
             await asyncio.sleep(0)  # its first step queues the call
 

@@ -20,6 +20,7 @@ from corgi.base.jobs.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.records import Header
 from corgi.client.publish.call_order import CallOrder, Turn
 from corgi.client.publish.timer_order import LastDueTimes
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask, ask_for, error_in, retryable_error, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import WriteCall, current_call, write_call
@@ -222,7 +223,7 @@ class Gatherer:
         gathering = self._open.get(key)
         if gathering is None or not item.fits(len(gathering.items), gathering.size):
             gathering = self._open[key] = _Gathering()
-            task = self.shell.loop.create_task(self._flush(key, gathering, timeout_s))
+            task = start_task(self._flush(key, gathering, timeout_s), loop=self.shell.loop)
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
         future: asyncio.Future[_Outcome] = self.shell.loop.create_future()

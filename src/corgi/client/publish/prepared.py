@@ -34,6 +34,7 @@ from corgi.client.messages import Receipt
 from corgi.client.publish.call_order import after_earlier_messages
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Value
+from corgi.client.tasks import start_task
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, error_in, info_of, route_of
@@ -247,7 +248,7 @@ class PreparedMessages:
             raise CorgiError("invalid-argument", f"this client already answers checks for {producer!r}")
         self._callbacks[producer] = decide
         self.shell.core.on_check = self._on_check
-        tasks = [self.shell.loop.create_task(work()) for work in (self._watch, self._decide)]
+        tasks = [start_task(work(), loop=self.shell.loop) for work in (self._watch, self._decide)]
         try:
             yield
         finally:

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from corgi.base.errors import CorgiError
 from corgi.client.publish.transactions import Identity, Part, PartitionKey, Stored, TwoPhases
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 
 LEASE_S = 5.0
@@ -36,7 +37,7 @@ class RenewedTransaction:
         """
         await self._two_phases.begin(self._identity, places=places)
         self._began_at = self._loop.time()
-        renewing = self._loop.create_task(self._keep_renewing())
+        renewing = start_task(self._keep_renewing(), loop=self._loop)
         try:
             return await self._commit(write)
         except CorgiError as error:

@@ -419,7 +419,7 @@ async def _run_all(coroutines: Iterable[Coroutine[None, None, None]]) -> None:
     try:
         async with asyncio.TaskGroup() as group:
             for coroutine in coroutines:
-                group.create_task(coroutine)
+                group.create_task(coroutine, eager_start=False)
     except ExceptionGroup as failed:
         faults = [one for one in failed.exceptions if not isinstance(one, CorgiError)]
         raise (faults or failed.exceptions)[0] from None

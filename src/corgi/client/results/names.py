@@ -10,6 +10,7 @@ from corgi.base.records import Header, encode_batch
 from corgi.base.support.backoff import Backoff
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.ids import JobAddress
+from corgi.client.tasks import start_task
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of, time_left
 from corgi.client.transport.shell import Shell
@@ -32,7 +33,7 @@ async def find_name(shell: Shell, topic: str, name: str) -> JobAddress | None:
             return error
         return None if reply.holder is None else JobAddress(topic, partition, reply.holder)
 
-    asking = [shell.loop.create_task(ask(partition)) for partition in range(route.partitions)]
+    asking = [start_task(ask(partition), loop=shell.loop) for partition in range(route.partitions)]
     failure = None
     try:
         for first in asyncio.as_completed(asking):

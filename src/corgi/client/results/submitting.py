@@ -28,6 +28,7 @@ from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.names import submit_named
 from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.results.watch import JobWatch, ask_about
+from corgi.client.tasks import start_task
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import read_before_write, route_of, time_left
 from corgi.client.transport.shell import Shell
@@ -158,7 +159,7 @@ class Submitter:
         timeout_s = seconds(timeout, "timeout")
         deadline = self._shell.loop.time() + timeout_s
         all_options = cast("SubmitOptions", {**options, "expires": timeout_s, "timeout": timeout_s})
-        submitting = self._shell.loop.create_task(self.submit(topic, value, decode, all_options, request=True))
+        submitting = start_task(self.submit(topic, value, decode, all_options, request=True), loop=self._shell.loop)
         try:
             return await self._await_reply(submitting, deadline, timeout_s)
         except JobFailed:
@@ -190,7 +191,7 @@ class Submitter:
             in_doubt = not isinstance(failure, CorgiError) or failure.in_doubt
             text = f"the request was not stored within {timeout_s:g} s"
             raise CorgiError("timeout", text, in_doubt=in_doubt) from None
-        reply = self._shell.loop.create_task(job.result(None))
+        reply = start_task(job.result(None), loop=self._shell.loop)
         try:
             async with asyncio.timeout_at(deadline):
                 await asyncio.wait((reply,), timeout=min(WORKER_WAIT_S, timeout_s / 2))

@@ -16,6 +16,7 @@ from corgi.base.jobs.job_results import UNFINISHED
 from corgi.base.support.backoff import Backoff
 from corgi.client.results.ids import ANY_PARTITION, ByName, JobAddress
 from corgi.client.results.names import find_name
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import TopicInfo
@@ -183,7 +184,7 @@ class JobWatch:
 
     def finish_later(self, errand: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. A graceful close waits for it."""
-        task = self.shell.loop.create_task(errand)
+        task = start_task(errand, loop=self.shell.loop)
         self._errands.add(task)
         task.add_done_callback(self._errand_ended)
         self.shell.on_close[self._finish] = None
@@ -214,7 +215,7 @@ class JobWatch:
         for lane, callers in queued.items():
             waiting = [caller for caller in callers if not caller.answer.done()]
             for first in range(0, len(waiting), JOBS_MAX):
-                task = self.shell.loop.create_task(self._poll(lane, waiting[first : first + JOBS_MAX]))
+                task = start_task(self._poll(lane, waiting[first : first + JOBS_MAX]), loop=self.shell.loop)
                 self._polls.add(task)
                 task.add_done_callback(self._polls.discard)
 

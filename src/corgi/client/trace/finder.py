@@ -19,6 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, as_bytes, milliseconds, seconds
 from corgi.client.core.routing import TopicRoute
 from corgi.client.pages import Load, PageBudget, bad_cursor, cursor_of, numbers_in
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import WireMessage
@@ -168,7 +169,7 @@ async def bounded[T](calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         for number, call in numbered:
             results[number] = await call
 
-    workers = [asyncio.create_task(work()) for _ in range(REQUESTS_AT_ONCE)]
+    workers = [start_task(work()) for _ in range(REQUESTS_AT_ONCE)]
     try:
         await asyncio.gather(*workers)
     finally:

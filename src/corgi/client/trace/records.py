@@ -15,6 +15,7 @@ from corgi.client.arguments import moment, start_at
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.trace_messages import ReadEvents, ReadEventsReply
@@ -45,13 +46,13 @@ async def follow_records(shell: Shell, start: EventStart) -> Pieces:
         readers = [_own_records(shell, partition, start, follow=True) for partition in range(partitions)]
         for reader in readers:
             await opened.enter_async_context(aclosing(reader))
-        pending = {asyncio.ensure_future(anext(reader)): reader for reader in readers}
+        pending = {start_task(anext(reader)): reader for reader in readers}
         try:
             while True:
                 for task in (await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED))[0]:
                     yield task.result()
                     reader = pending.pop(task)
-                    pending[asyncio.ensure_future(anext(reader))] = reader
+                    pending[start_task(anext(reader))] = reader
         finally:
             for task in pending:
                 task.cancel()

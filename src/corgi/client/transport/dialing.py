@@ -13,6 +13,8 @@ import threading
 from collections import deque
 from typing import Any
 
+from corgi.client.tasks import start_task
+
 STAGGER_S = 0.25  # between attempts, and before a slow lookup gives way to the previous answer
 FRESH_S = 1.0  # how long an answer is reused
 LOOKUP_S = 2.0  # a name counts as unresolved once its lookup has taken this long
@@ -127,7 +129,7 @@ async def hand_to_loop(sock: socket.socket, protocol: asyncio.BaseProtocol) -> N
 def _begin(target: Target, attempts: dict[asyncio.Task[None], tuple[Target, socket.socket]]) -> None:
     sock = socket.socket(target[0], socket.SOCK_STREAM, socket.IPPROTO_TCP)
     sock.setblocking(False)
-    attempts[asyncio.create_task(asyncio.get_running_loop().sock_connect(sock, target[1]))] = (target, sock)
+    attempts[start_task(asyncio.get_running_loop().sock_connect(sock, target[1]))] = (target, sock)
 
 
 async def _abandon(attempts: dict[asyncio.Task[None], tuple[Target, socket.socket]]) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.client.core.links import Link
+from corgi.client.tasks import start_task
 from corgi.client.transport.dialing import Connector
 from corgi.client.transport.direct_line import DirectLine
 from corgi.client.transport.requests import ask_for
@@ -85,7 +86,7 @@ class DirectLines:
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine until the client closes."""
-        task = self._shell.loop.create_task(coroutine)
+        task = start_task(coroutine, loop=self._shell.loop)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         self._shell.on_disconnect[self._close_all] = None

@@ -16,6 +16,7 @@ from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
 from corgi.client.messages import Message, size_of
 from corgi.client.pages import Load
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for_payload
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
@@ -137,7 +138,7 @@ async def fetch_each(
                         load.add(size_of(kept))
                 read_to = piece.onward
 
-    reads = [asyncio.ensure_future(read(target)) for target in offsets]
+    reads = [start_task(read(target)) for target in offsets]
     try:
         await asyncio.gather(*reads)
     finally:

@@ -19,6 +19,7 @@ from corgi.client.core.client import Client
 from corgi.client.core.links import Address
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.queue_workers import QueueWorkers
+from corgi.client.tasks import start_task
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.client.transport.faults import error_of, guarded
@@ -260,7 +261,7 @@ class Shell:
     # The Dialer interface
 
     def dial(self, address: Address) -> None:
-        task = self.loop.create_task(self._dial(address))
+        task = start_task(self._dial(address), loop=self.loop)
         self._dials.add(task)
         task.add_done_callback(self._dials.discard)
 

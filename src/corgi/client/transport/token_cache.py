@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from corgi.base.errors import CorgiError
 from corgi.client.core.login import LOGIN_FAILED
+from corgi.client.tasks import start_task
 from corgi.client.transport.provider_http import provider_timeout_s
 from corgi.client.transport.retry_after import BusyError
 from corgi.client.transport.token_sources import TokenSource
@@ -62,7 +63,7 @@ class TokenCache:
     async def current(self) -> str:
         """Return a token that is not known to have expired. Raises CorgiError."""
         if self._refreshing is None and self._loop.time() >= self._due_at:
-            self._refreshing = self._loop.create_task(self._refresh())
+            self._refreshing = start_task(self._refresh(), loop=self._loop)
         if self._refreshing is not None:
             await asyncio.wait([self._refreshing], timeout=LOGIN_PATIENCE_S if self._is_usable() else None)
         if self._is_usable():

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from corgi.base.errors import CorgiError
 from corgi.client.core.links import Link
+from corgi.client.tasks import start_task
 from corgi.client.transport.token_cache import RETRY_S, TokenCache
 from corgi.wire.messages import WireMessage
 from corgi.wire.user_messages import TOKEN, Login, LoginReply
@@ -30,12 +31,12 @@ class TokenLogin:
         self._tokens = tokens
         self._link = link
         self._token = ""  # the last one that the node has accepted, or is judging for the login
-        self._task = asyncio.create_task(self._log_in())
+        self._task = start_task(self._log_in())
 
     def answered(self, reply: LoginReply) -> None:
         self._tokens.accepted(self._token, reply.lifetime_ms)
         if reply.lifetime_ms:
-            self._task = asyncio.create_task(self._keep_renewing())
+            self._task = start_task(self._keep_renewing())
 
     def stop(self) -> None:
         self._task.cancel()

@@ -18,6 +18,7 @@ from corgi.base.errors import CorgiError, reworded, write_error
 from corgi.base.jobs.origin_headers import is_named
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
+from corgi.client.tasks import start_task
 from corgi.wire.delay_messages import CancelTimer
 from corgi.wire.messages import WireMessage
 from corgi.wire.outcome_messages import CancelSubmittedJob
@@ -104,7 +105,7 @@ def write_call[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callabl
 async def gather_writes[T](steps: Iterable[Awaitable[T]]) -> list[T]:
     """Run steps of the current call concurrently. The first error is raised only after all of them have ended."""
     call = current_call()
-    tasks = [asyncio.ensure_future(step) for step in steps]
+    tasks = [start_task(step) for step in steps]
     if call is not None:
         call.tasks.update(tasks)
     outcomes = await asyncio.gather(*tasks, return_exceptions=True)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from corgi.client.corgi import Connecting, Corgi, options_of
+from corgi.client.tasks import start_task
 from corgi.client.worker import logs
 
 PATIENCE_S = 5.0  # after which the jobs start, since not all of them need the database
@@ -29,7 +30,7 @@ async def running(outbox: Any, mq: Corgi | None) -> AsyncIterator[None]:
             return servers
         return mq.servers if options else like_worker
 
-    starting = asyncio.create_task(_start(partial(outbox._start_in_worker, choose)))
+    starting = start_task(_start(partial(outbox._start_in_worker, choose)))
     try:
         await asyncio.wait([starting], timeout=PATIENCE_S)
         yield

@@ -46,6 +46,7 @@ from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.handlers.threads import DaemonPool
 from corgi.client.core.options import ClientOptions
 from corgi.client.corgi import Connecting, Corgi, connect_with_memory
+from corgi.client.tasks import start_task
 from corgi.client.transport import known_nodes
 from corgi.client.transport.command_options import selected_settings
 from corgi.client.transport.endpoint import build_endpoint, with_saved_login
@@ -276,7 +277,7 @@ class Process:
         self._unready = error.code
         if error.code == "wrong-cluster" and self._aborting is None:
             logs.event(logging.WARNING, "cluster-changed", reason=error.message)
-            self._aborting = asyncio.create_task(mq.__aexit__(type(error), error, None))  # waits for no reply
+            self._aborting = start_task(mq.__aexit__(type(error), error, None))  # waits for no reply
 
     def _report(self) -> None:
         with self._reporting, contextlib.suppress(BrokenPipeError):  # the lifeline ends too

@@ -24,6 +24,7 @@ from corgi._internal import (
     direct_publisher_of,
     green,
     limits,
+    start_task,
 )
 from corgi.contrib.jobs.connection import Cluster, Connection
 from corgi.contrib.jobs.tokens import hashable_token
@@ -167,7 +168,7 @@ class ProcessClient:
 
     def spawn[T](self, coroutine: Coroutine[Any, Any, T], *, finish: bool = False) -> asyncio.Task[T]:
         """Start a background task. `close` cancels it, or with `finish` first waits for it."""
-        task = self._loop.create_task(coroutine)
+        task = start_task(coroutine, loop=self._loop)
         for tasks in (self._tasks, self._to_finish) if finish else (self._tasks,):
             tasks.add(task)
             task.add_done_callback(tasks.discard)

@@ -12,6 +12,7 @@ from contextvars import Context
 from typing import NamedTuple
 
 from corgi import Received
+from corgi._internal import start_task
 from corgi.contrib.jobs.connection import Connection
 from corgi.contrib.jobs.results import ResultStore
 from corgi.contrib.jobs.workers import current_task
@@ -107,7 +108,7 @@ class AwaitedResults:
 
     def __init__(self, connection: Connection) -> None:
         self._batches = ResultBatches(
-            connection, lambda writing: asyncio.create_task(writing, context=Context()), _report, collects=True
+            connection, lambda writing: start_task(writing, context=Context()), _report, collects=True
         )
 
     def add(self, result: Result) -> asyncio.Future[bool]:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from corgi import Corgi, CorgiError, Receipt, Received, Receiver
-from corgi._internal import RETRY_OF, Handover, continuing, limits, seconds
+from corgi._internal import RETRY_OF, Handover, continuing, limits, seconds, start_task
 from corgi.base.jobs import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.delays import is_delayed, publish_delayed
@@ -259,7 +259,7 @@ class TaskSource:
 
     async def _opened(self, timeout_s: float | None) -> Receiver[bytes] | None:
         if self._opening is None and not self._closed:
-            self._opening = asyncio.create_task(self._connection.persist(self._open, f"read {', '.join(self._topics)}"))
+            self._opening = start_task(self._connection.persist(self._open, f"read {', '.join(self._topics)}"))
         opening = self._opening
         if opening is not None and not opening.done():
             await asyncio.wait((opening,), timeout=timeout_s)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 
 from corgi import Corgi
-from corgi._internal import history_of
+from corgi._internal import history_of, start_task
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.rows import Row
 
@@ -75,7 +75,7 @@ class Lanes:
             is_due = lane not in self._sending and self._refused.get(lane, now) <= now
             if is_due and waiting[partition] < PARTITION_LANES_MAX:
                 waiting[partition] += 1
-                task = asyncio.create_task(self._send_lane(lane, ordered))
+                task = start_task(self._send_lane(lane, ordered))
                 self._sending[lane] = ordered[0], task
                 started.add(task)
         return started

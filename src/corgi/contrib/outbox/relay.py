@@ -13,6 +13,7 @@ from itertools import islice
 from math import inf
 
 from corgi import Check, Corgi, CorgiError, OpenTransaction
+from corgi._internal import start_task
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.lanes import Lanes
 from corgi.contrib.outbox.rows import Table
@@ -99,7 +100,7 @@ class Relay:
 
     @asynccontextmanager
     async def _background_tasks(self) -> AsyncIterator[None]:
-        review = asyncio.create_task(self._review_old_messages())
+        review = start_task(self._review_old_messages())
         try:
             yield
         finally:

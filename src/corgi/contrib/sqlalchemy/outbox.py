@@ -25,6 +25,7 @@ from corgi._internal import (
     prepared_messages_of,
     retrieve_exception,
     seconds,
+    start_task,
 )
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.relay import Relay
@@ -219,7 +220,7 @@ class _Sender:
     async def start(self, mq: Corgi) -> None:
         await self._transact(self._statements.ensure_identity)
         relay = Relay(mq, self, self._producer)
-        task = asyncio.create_task(relay.run())
+        task = start_task(relay.run())
         await asyncio.sleep(0)
         if task.done():
             task.result()  # the client has an outbox with this producer name already
@@ -268,7 +269,7 @@ class _Sender:
 
     async def _run[T](self, work: Callable[[sa.Connection], T]) -> T:
         """Run a transaction for which ``close`` waits, so that the application can then dispose of its engine."""
-        transaction: asyncio.Future[T] = asyncio.ensure_future(self._transact(work))
+        transaction: asyncio.Future[T] = start_task(self._transact(work))
         self._transactions.add(transaction)
         transaction.add_done_callback(self._transactions.discard)
         transaction.add_done_callback(retrieve_exception)  # its caller may have been cancelled

@@ -15,7 +15,7 @@ from math import inf
 from typing import Any
 
 from corgi import Check, Corgi, CorgiError
-from corgi._internal import prepared_messages_of, retrieve_exception
+from corgi._internal import prepared_messages_of, retrieve_exception, start_task
 from corgi.base.support.backoff import Backoff
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.stored_outbox.rows import MESSAGE_FAULTS, Lane, first_partition
@@ -71,7 +71,7 @@ class Relay:
         self._flushes: list[asyncio.Event] = []
         self._released_id = -1  # the last of this round
         self._warned_at = -inf
-        self._task = asyncio.create_task(self._run())
+        self._task = start_task(self._run())
 
     async def flush(self) -> None:
         """Wait until each row that is committed by now was sent, or is blocked by a failure of its lane."""
@@ -151,7 +151,7 @@ class Relay:
             partitions = self._partitions.get(topic, 1)
             lane = Lane(topic, partitions, place % partitions)
             if lane not in self._lanes and len(self._lanes) < LANES_MAX:
-                self._lanes[lane] = asyncio.create_task(self._drain(mq, runs, lane))
+                self._lanes[lane] = start_task(self._drain(mq, runs, lane))
                 self._lanes[lane].add_done_callback(partial(self._lane_ended, lane))
         if not waiting and flushes and runs.early.hurry(self._loop.time()):
             self.expected.set()
@@ -235,7 +235,7 @@ class Relay:
     async def _transact[T](self, work: Callable[[Statements], T]) -> T:
         """Run one transaction at a time, and each to its end, so that the relay uses one connection."""
         await self._database.acquire()
-        self._transaction = transaction = asyncio.create_task(self._transact_now(work))
+        self._transaction = transaction = start_task(self._transact_now(work))
         transaction.add_done_callback(lambda _: self._database.release())
         transaction.add_done_callback(retrieve_exception)  # its caller may have been cancelled
         return await asyncio.shield(transaction)

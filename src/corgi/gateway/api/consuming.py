@@ -13,7 +13,7 @@ from litestar.types import Scope
 from msgspec import Meta
 
 from corgi import RETRY_FOR_A_DAY, CorgiError, Leased, Verdict
-from corgi._internal import LeaseTerms, Lender, open_lender, receive_leases
+from corgi._internal import LeaseTerms, Lender, open_lender, receive_leases, start_task
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
     Client,
@@ -283,7 +283,7 @@ class _Conversation:
     async def run(self) -> None:
         """Return when the gateway stops. Raises WebSocketDisconnect or CorgiError."""
         await self._send({"ready": True})
-        tasks = [asyncio.create_task(self._deliver()), asyncio.create_task(self._listen())]
+        tasks = [start_task(self._deliver()), start_task(self._listen())]
         try:
             async with self._stream.running():
                 await asyncio.gather(*tasks)

@@ -18,6 +18,7 @@ from corgi._internal import (
     finish_with_result,
     send_or_refuse,
     snapshot_of,
+    start_task,
 )
 from corgi.base.jobs.flows import NAME_CHARACTERS_MAX
 from corgi.base.jobs.job_results import State
@@ -294,7 +295,7 @@ class _JobEvents:
         if self._pending is None:
             if self._ended:
                 return None
-            self._pending = asyncio.create_task(self.next())
+            self._pending = start_task(self.next())
         await asyncio.wait((self._pending,), timeout=wait_s)
         if not self._pending.done():
             return b""

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
+from corgi._internal import start_task
 from corgi.base.errors import CorgiError
 from corgi.gateway.problems import error_of
 
@@ -45,7 +46,7 @@ class Feed[T]:
     def poll(self, delay_s: float = 0.0) -> None:
         """Start a refresh if one is due."""
         if (self._task is None or self._task.done()) and time.monotonic() >= self._due:
-            self._task = asyncio.create_task(self._refresh(delay_s))
+            self._task = start_task(self._refresh(delay_s))
 
     async def renew(self, wait_s: float = 2.0) -> T | None:
         """Query again now, because an action has changed the result."""

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from corgi import Corgi, DeadLetters, GroupDescription, GroupSummary, GroupUnit, Identity, Resolution, TopicDescription
-from corgi._internal import count_messages
+from corgi._internal import count_messages, start_task
 from corgi.base.errors import CorgiError
 from corgi.base.topics.letter_topics import LetterTopic, letter_topics
 from corgi.base.topics.part_names import is_bookkeeper
@@ -310,7 +310,7 @@ class Monitors:
     @contextlib.asynccontextmanager
     async def sampling(self) -> AsyncIterator[None]:
         """Sample in the background until the block ends."""
-        task = asyncio.create_task(self._sample())
+        task = start_task(self._sample())
         try:
             yield
         finally:

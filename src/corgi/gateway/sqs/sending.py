@@ -9,6 +9,7 @@ from time import time
 from typing import Any, NamedTuple
 
 from corgi import Corgi, PendingReceipt, Receipt, Timer
+from corgi._internal import start_task
 from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.limits import MIB
 from corgi.gateway.sqs import records
@@ -188,7 +189,7 @@ async def publish_in_order(mq: Corgi, messages: Sequence[Outgoing], now_ms: int)
     tasks = []
     for message in messages:
         names = [message.dedup_id] + [(message.topic, message.key)] * bool(message.key)
-        tasks.append(asyncio.create_task(after([last[name] for name in names if name in last], message)))
+        tasks.append(start_task(after([last[name] for name in names if name in last], message)))
         last |= dict.fromkeys(names, tasks[-1])
     return await asyncio.gather(*tasks)
 

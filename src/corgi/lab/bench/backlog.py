@@ -19,6 +19,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.lab.bench.audit import audit
 from corgi.lab.bench.histogram import Histogram
 from corgi.lab.bench.pace import schedule
@@ -225,7 +226,7 @@ class Handled:
         options = self._options
         paced = int(options.rate * options.blocked_s)
         total = options.records + paced
-        running = asyncio.create_task(self._work())
+        running = start_task(self._work())
         try:
             await self._until(lambda: self._others >= self._counted(options.records), running)
             seconds = time.perf_counter() - self._began
@@ -293,7 +294,7 @@ class Handled:
         self._reached.clear()
         if enough():
             return
-        waiting = asyncio.create_task(self._reached.wait())
+        waiting = start_task(self._reached.wait())
         done, _ = await asyncio.wait((waiting, running), timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
         if waiting not in done:
             waiting.cancel()

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.histogram import Histogram
 from corgi.lab.bench.memory import resident_bytes
 from corgi.lab.bench.target import Target, check_count, fresh_topic
@@ -52,7 +53,7 @@ async def delays(target: Target, options: DelaysOptions) -> dict[str, Any]:
             grown = [after - then for after, then in zip(resident_bytes(target.local), before, strict=True)]
             found["bytes_per_timer"] = round(max(grown) / options.timers)
         late, seen = Histogram(), Counter[int]()
-        reading = asyncio.create_task(_read(reader, topic, due_ms, late, seen))
+        reading = start_task(_read(reader, topic, due_ms, late, seen))
         killed = []
         if options.kill and target.local is not None:
             await asyncio.sleep(max(0.0, (due_ms[0] + due_ms[-1]) / 2000 - time.time()))

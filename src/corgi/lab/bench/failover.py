@@ -21,6 +21,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
 from corgi.client.messages import TopicDescription
 from corgi.client.publish.receipts import PendingReceipt
+from corgi.client.tasks import start_task
 from corgi.lab.bench.audit import Item, Verdict, audit
 from corgi.lab.bench.pace import schedule
 from corgi.lab.bench.target import Target, check_count, fresh_topic
@@ -86,7 +87,7 @@ async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
         topic = fresh_topic()
         await mq.topics.create(topic, partitions=options.partitions)
         published = Publishes()
-        load = asyncio.create_task(publish_load(mq, topic, options, published))
+        load = start_task(publish_load(mq, topic, options, published))
         await asyncio.sleep(options.before_s)
         victim, groups = busiest_leader(await mq.topics.describe(topic))
         killed = await asyncio.to_thread(local.kill, victim)

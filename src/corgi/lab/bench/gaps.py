@@ -19,6 +19,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_DEFAULT, SUSPICION_S
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.failover import FailoverOptions, Publishes, busiest_leader, publish_load, read_back
 from corgi.lab.bench.target import NODES, check_count, file_system, fresh_topic
 from corgi.lab.chaos.cluster import ChaosCluster
@@ -93,7 +94,7 @@ async def measure_gap(cluster: ChaosCluster, options: GapOptions) -> dict[str, A
         await mq.topics.create(topic, partitions=options.partitions)
         await wait_for_preferred_leaders(mq, topic)
         published = Publishes()
-        load = asyncio.create_task(publish_load(mq, topic, options.load, published))
+        load = start_task(publish_load(mq, topic, options.load, published))
         await asyncio.sleep(options.before_s)
         victim, led = busiest_leader(await mq.topics.describe(topic))
         began = time.monotonic()

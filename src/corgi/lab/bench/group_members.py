@@ -15,6 +15,7 @@ import time
 from typing import Any
 
 from corgi.client.corgi import connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.values import read_stamp
 from corgi.server.runtime import platform
 
@@ -33,9 +34,9 @@ class Members:
     async def obey(self, command: dict[str, Any]) -> dict[str, Any]:
         if "join" in command:
             name, ready, stop = command["join"], asyncio.Event(), asyncio.Event()
-            task = asyncio.create_task(self._member(name, ready, stop))
+            task = start_task(self._member(name, ready, stop))
             self._running[name] = stop, task
-            waiting = asyncio.create_task(ready.wait())
+            waiting = start_task(ready.wait())
             await asyncio.wait((waiting, task), return_when=asyncio.FIRST_COMPLETED)
             waiting.cancel()
             if task.done():
@@ -61,10 +62,10 @@ class Members:
             mq.subscribe(self._topic, group=self._group, start="earliest") as subscription,
         ):
             self._subscriptions.append(subscription)
-            reading = asyncio.create_task(self._read(name, subscription))
+            reading = start_task(self._read(name, subscription))
             await subscription.ready()
             ready.set()
-            stopping = asyncio.create_task(stop.wait())
+            stopping = start_task(stop.wait())
             await asyncio.wait((stopping, reading), return_when=asyncio.FIRST_COMPLETED)
             for task in (stopping, reading):
                 if task.done():

@@ -17,6 +17,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_DEFAULT, MIB
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.failover import FailoverOptions, Publishes, publish_load, read_back
 from corgi.lab.bench.histogram import Histogram
 from corgi.lab.bench.memory import resident_bytes
@@ -267,7 +268,7 @@ async def _load(mq: Corgi, options: GrowthOptions) -> AsyncIterator[Publishes]:
         after_s=3 * PATIENCE_S,
     )
     await asyncio.sleep(REST_S)
-    load = asyncio.create_task(publish_load(mq, LOAD, pace, published, over.is_set))
+    load = start_task(publish_load(mq, LOAD, pace, published, over.is_set))
     try:
         yield published
     finally:

@@ -12,6 +12,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.memory import peak_resident_bytes
 from corgi.lab.bench.target import Target, check_count, fresh_topic
 from corgi.server.local import LocalCluster
@@ -253,7 +254,7 @@ async def _retries(mq: Corgi, local: LocalCluster, options: IsolationOptions) ->
         await mq.publish(topic, SMALL_VALUE, key=b"healthy")
         await served.get()
 
-    worker = asyncio.create_task(mq.run(handle, topic, group=GROUP, concurrency=500, stop=stop))
+    worker = start_task(mq.run(handle, topic, group=GROUP, concurrency=500, stop=stop))
     try:
         failing_s = await _timed(served.get())
         healthy = [await _timed(serve_one()) for _ in range(SAMPLES)]

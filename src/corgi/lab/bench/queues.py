@@ -15,6 +15,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.echo import line_of
 from corgi.lab.bench.histogram import Histogram
 from corgi.lab.bench.memory import resident_bytes
@@ -186,7 +187,7 @@ async def _star(mq: Corgi, servers: str, options: QueuesOptions) -> dict[str, An
         sys.executable, "-m", STAR_READER, *words, stdout=asyncio.subprocess.PIPE
     )
     await line_of(reader)  # the reader has received its first message
-    reading = asyncio.create_task(line_of(reader))
+    reading = start_task(line_of(reader))
     beside = Histogram()
     while not reading.done():
         beside.record(await _first(mq, topic, _key(random.Random(beside.count).randrange(others))))

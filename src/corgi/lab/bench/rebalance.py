@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.bench.pace import schedule
 from corgi.lab.bench.target import Target, check_count, fresh_topic
 from corgi.lab.bench.values import SIZE_MIN, Stamps
@@ -109,7 +110,7 @@ class _Run:
         groups = [passing[at : at + options.step] for at in range(0, len(passing), options.step)]
         await self._all("join", staying)
         before = await self._rest(len(staying))
-        publishing = asyncio.create_task(self._publish())
+        publishing = start_task(self._publish())
         await asyncio.sleep(1 / options.rate)
         await self._collect()  # messages so far belong to no step
         count = len(staying)

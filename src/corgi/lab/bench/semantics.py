@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.consume.options import Semantics
 from corgi.client.corgi import Corgi, connect
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.lab.bench.histogram import Histogram
 from corgi.lab.bench.pace import schedule
 from corgi.lab.bench.target import Target, check_count, fresh_topic
@@ -83,9 +84,9 @@ class _Run:
         stop = asyncio.Event()
         async with mq.subscribe(self._out, start="earliest") as results:
             await results.ready()
-            reading = asyncio.create_task(self._read(results))
+            reading = start_task(self._read(results))
             began = time.monotonic()
-            working = asyncio.create_task(
+            working = start_task(
                 mq.run(
                     self._handler(),
                     self._source,
@@ -150,7 +151,7 @@ class _Run:
         self._all.clear()
         if len(self._seen) >= count:
             return
-        waiting = asyncio.create_task(self._all.wait())
+        waiting = start_task(self._all.wait())
         done, _ = await asyncio.wait((waiting, working), timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
         if waiting not in done:
             waiting.cancel()

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
 from corgi.client.publish.receipts import PendingReceipt
+from corgi.client.tasks import start_task
 from corgi.lab.bench.histogram import Histogram
 from corgi.lab.bench.target import Target, check_count, fresh_topic
 from corgi.lab.bench.values import SIZE_MIN, make_values
@@ -98,7 +99,7 @@ async def _nowait(mq: Corgi, topic: str, values: Sequence[bytes], latency: Histo
             receipt = mq.publish_nowait(topic, value)
         pending.append(receipt)
         if number % LATENCY_EVERY == 0:
-            timed.append(asyncio.create_task(_time(receipt, latency)))
+            timed.append(start_task(_time(receipt, latency)))
             await asyncio.sleep(0)
     for receipt in pending:
         await receipt

@@ -14,6 +14,7 @@ from msgspec import structs
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
 from corgi.client.publish.receipts import PendingReceipt
+from corgi.client.tasks import start_task
 from corgi.lab.chaos.queue_clients import QueueProducer, QueueReader, QueueWorker, QueueWorkerOnce
 from corgi.lab.chaos.recorder import Recorder
 from corgi.lab.chaos.work import REQUEST_TIMEOUT_S, Client, Job, name_of
@@ -75,7 +76,7 @@ class Producer(Client):
         except CorgiError:  # rejected by the client, so never sent
             self._recorder.ended(_ended(send, FAILED))
             return
-        task = asyncio.create_task(self._outcome(pending, send))
+        task = start_task(self._outcome(pending, send))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -106,8 +107,8 @@ class Consumer(Client):
     async def run(self) -> None:
         job = self._job
         async with connect(job.servers, request_timeout=REQUEST_TIMEOUT_S) as mq:
-            reading = asyncio.create_task(self._read(mq))
-            await asyncio.wait((asyncio.create_task(self._stop.wait()), reading), return_when=asyncio.FIRST_COMPLETED)
+            reading = start_task(self._read(mq))
+            await asyncio.wait((start_task(self._stop.wait()), reading), return_when=asyncio.FIRST_COMPLETED)
             try:
                 async with asyncio.timeout(job.patience_s):
                     ends = await _ends(mq, job.topic)

@@ -13,6 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.client.admin.health import check_health
 from corgi.client.corgi import Corgi, connect
+from corgi.client.tasks import start_task
 from corgi.lab.chaos.faults import Kind, Victim
 from corgi.lab.chaos.lasting_faults import LASTING_FAULTS, LastingFault
 from corgi.lab.chaos.logs import leaderships
@@ -50,7 +51,7 @@ async def _hold_and_check(name: str, victim: Victim) -> str:
     async with connect(cluster.direct) as mq:
         began = time.monotonic()
         with fault.inject(cluster, node):
-            bulk = asyncio.create_task(_publish_bulk(mq))
+            bulk = start_task(_publish_bulk(mq))
             try:
                 reported_at, findings = await _watch(mq, fault, node, began + victim.hold_s)
             finally:

@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import cast, override
 
+from corgi.client.tasks import start_task
+
 OUT, IN = 0, 1  # from the dialling side, and towards it
 BUFFERED_BYTES_MAX = 4 << 20  # above this the proxy stops reading, so the sender's own buffers fill
 SLICE_BYTES = 1400  # a throttled connection forwards this much at a time, or what it may in SLICE_S
@@ -85,7 +87,7 @@ class Link:
         if self.refused:
             end.abort()
             return
-        task = asyncio.create_task(self._join(end))
+        task = start_task(self._join(end))
         self._joining.add(task)
         task.add_done_callback(self._joining.discard)
 

@@ -17,6 +17,7 @@ from corgi.base.topics import partitioners
 from corgi.base.topics.partitioners import partition_of
 from corgi.client.corgi import Corgi, connect
 from corgi.client.publish.timers import Timer
+from corgi.client.tasks import start_task
 from corgi.lab.chaos.recorder import Recorder
 from corgi.lab.chaos.work import REQUEST_TIMEOUT_S, Client, Job
 from corgi.lab.chaos.workers import SESSION, ExactlyOnce, Worker
@@ -52,7 +53,7 @@ class QueueProducer(Client):
             number = 0
             while not self._stop.is_set():
                 number += 1
-                task = asyncio.create_task(self._send(mq, f"{job.name}.{number}"))
+                task = start_task(self._send(mq, f"{job.name}.{number}"))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
                 await asyncio.sleep(self._chance.random() * 2 / RATE)

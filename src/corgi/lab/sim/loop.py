@@ -144,7 +144,8 @@ class SimLoop(asyncio.BaseEventLoop):
         eager_start: bool | None = None,
     ) -> asyncio.Task[T]:
         factory: Any = self.get_task_factory()
-        task: asyncio.Task[T] = factory(self, coro, name=str(name), context=context, eager_start=bool(eager_start))
+        start = {} if eager_start is None else {"eager_start": eager_start}  # otherwise the factory decides
+        task: asyncio.Task[T] = factory(self, coro, name=str(name), context=context, **start)
         return task
 
     @override

@@ -17,6 +17,7 @@ from corgi.base.batches.objects import is_object
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 from corgi.core.state.machine import Machine
 from corgi.server.backup import layout, memory_groups
@@ -107,7 +108,7 @@ class Upload:
             self._own_cuts.add(cut.taken.cut)
             self.progress.cuts += 1
             self.progress.paused_ms = max(self.progress.paused_ms, cut.taken.paused_us / 1000)
-            keeping = asyncio.create_task(cut.keep())
+            keeping = start_task(cut.keep())
             try:
                 if not self._unavailable(cut) or self.progress.cuts >= MEMORY_CUTS_MAX:
                     return await self._copy(cut, earlier)

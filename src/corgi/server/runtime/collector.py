@@ -14,6 +14,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 
+from corgi.client.tasks import start_task
+
 THRESHOLDS = (5_000, 1, 1)  # few objects reach the oldest generation between two of its collections
 SLOW_S = 0.004
 CHECK_S = 10.0
@@ -44,7 +46,7 @@ class Collector:
         self._collect_all()
         gc.set_threshold(*THRESHOLDS)
         gc.callbacks.append(self._collecting)
-        checking = asyncio.create_task(keep_checking())
+        checking = start_task(keep_checking())
         try:
             yield
         finally:

@@ -10,6 +10,7 @@ from corgi.base.cluster.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.support.backoff import Backoff
+from corgi.client.tasks import start_task
 from corgi.core.paxos.founding import Founding
 from corgi.core.paxos.node_messages import PeerHello
 
@@ -49,8 +50,8 @@ class FoundingDriver:
         self._peers = peers
         self._step(self.founding.advance)
         if not self.found.is_set():
-            self._tasks = [asyncio.create_task(self._poll(peer, ask), name=f"corgi found {peer}") for peer in peers]
-            self._tasks.append(asyncio.create_task(self._warn(), name="corgi founding"))
+            self._tasks = [start_task(self._poll(peer, ask), name=f"corgi found {peer}") for peer in peers]
+            self._tasks.append(start_task(self._warn(), name="corgi founding"))
 
     def stop(self) -> list[asyncio.Task[None]]:
         """Cancel the polling, and return its tasks."""

@@ -17,6 +17,7 @@ from typing import Protocol
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.support.backoff import Backoff
+from corgi.client.tasks import start_task
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.core.paxos.node_messages import Knock, PeerHello
 from corgi.server.runtime.connection import FrameConnection
@@ -113,7 +114,7 @@ class PeerDialer:
         for peer in self._peers.options.members:
             should_have_dialled = peer < own and not self._peers.has_data_link(peer)
             if should_have_dialled and peer not in self._dialling and peer in self._addresses:
-                self._dialling[peer] = [asyncio.create_task(self._knock(peer), name=f"corgi knock {peer}")]
+                self._dialling[peer] = [start_task(self._knock(peer), name=f"corgi knock {peer}")]
 
     async def _poll(self, peer: NodeId) -> CorgiError | None:
         answer = await self.ask(peer, self._addresses[peer])
@@ -122,8 +123,7 @@ class PeerDialer:
     def _start_dialling(self, peer: NodeId) -> None:
         if peer > self._peers.options.node and peer not in self._dialling:
             self._dialling[peer] = [
-                asyncio.create_task(self._dial(peer, purpose), name=f"corgi dial {peer} {purpose}")
-                for purpose in PURPOSES
+                start_task(self._dial(peer, purpose), name=f"corgi dial {peer} {purpose}") for purpose in PURPOSES
             ]
 
     async def _dial(self, peer: NodeId, purpose: str) -> None:

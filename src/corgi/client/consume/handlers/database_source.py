@@ -52,6 +52,7 @@ from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
 from corgi.client.consume.store import NOT_BEGUN, ExactStore, HandlerFailedError, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
+from corgi.client.tasks import start_task
 from corgi.client.trace_context import follow_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
@@ -134,7 +135,7 @@ class DatabaseSource:
         self._recoveries: set[asyncio.Task[None]] = set()
         self._member = GroupMember(shell, options, self, None, self._find_offset)
         self._suspects = CrashSuspects(shell, self._member)
-        self._idle_checks = shell.loop.create_task(self._check_idle_partitions())
+        self._idle_checks = start_task(self._check_idle_partitions(), loop=shell.loop)
 
     async def transact(self, first: Delivered[Any]) -> None:
         """Run the transaction of the batch that starts with this message."""
@@ -152,7 +153,7 @@ class DatabaseSource:
             if ends_run(failure):
                 raise
             if isinstance(failure, Exception) and not isinstance(failure, HandlerFailedError):  # from the database
-                task = self._shell.loop.create_task(self._recover(backlog, failure))
+                task = start_task(self._recover(backlog, failure), loop=self._shell.loop)
                 self._recoveries.add(task)
                 task.add_done_callback(self._recoveries.discard)
                 raise AttemptWithdrawn from None

@@ -13,6 +13,7 @@ from corgi.base.jobs.job_results import PROGRESS_BYTES_MAX
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.queue_workers import Attachment
 from corgi.client.publish.publishing import Publisher
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
@@ -64,7 +65,7 @@ class ProgressWriter:
 
     def _start(self) -> None:
         if self._writing is None or self._writing.done():
-            self._writing = self._loop.create_task(self._write())
+            self._writing = start_task(self._write(), loop=self._loop)
 
     async def _write(self) -> None:
         while self._is_due:

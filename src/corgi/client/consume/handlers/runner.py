@@ -44,6 +44,7 @@ from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.hosts import contexts, django_connections, sentry
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.client.trace_context import current_trace, follow, handled_from
 from corgi.client.transport.shell import Shell
 
@@ -152,7 +153,7 @@ class HandlerRunner:
     async def run(self, source: Source, handler: Handlers, stop: asyncio.Event | None) -> RunStatistics:
         """Run until ``stop`` is set, the caller is cancelled or an error occurs, and then close the source."""
         self._start(source, handler, stop)
-        watcher = self._loop.create_task(self._watch_stop())
+        watcher = start_task(self._watch_stop(), loop=self._loop)
         try:
             self.notify(0)
             await self._ended.wait()
@@ -273,7 +274,7 @@ class HandlerRunner:
 
     def _start_worker(self, attempt: Attempt) -> None:
         attempt.task, attempt.is_task_exposed = None, False
-        attempt.task = self._workers[attempt] = self._loop.create_task(self._worker(attempt))
+        attempt.task = self._workers[attempt] = start_task(self._worker(attempt), loop=self._loop)
 
     def _drain(self) -> None:
         self._source.drain()

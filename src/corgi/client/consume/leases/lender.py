@@ -27,6 +27,7 @@ from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.messages import Message
+from corgi.client.tasks import start_task
 from corgi.wire.queue_messages import Taken
 
 SESSION_MS = 10_000
@@ -229,7 +230,7 @@ class Lender:
             self._timer = self.loop.call_at(min([deadline for deadline, _ in leases]), self._due)
 
     def _due(self) -> None:
-        self._expiring = self.loop.create_task(self._expire())
+        self._expiring = start_task(self._expire(), loop=self.loop)
 
     async def _expire(self) -> None:
         now = self.loop.time()

@@ -31,6 +31,7 @@ from corgi.client.consume.retry_policy import Rejected, RetryRequested, reason_t
 from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
 from corgi.client.core.continuations import Continuation
 from corgi.client.core.routing import TopicRoute
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX, ROOM_MAX
@@ -172,7 +173,7 @@ class Pump:
         del shell.on_close[self._source.close]
         shell.on_close[self.close] = None
         self._changing_topics = asyncio.Lock()
-        self._starting = shell.loop.create_task(self._attach())
+        self._starting = start_task(self._attach(), loop=shell.loop)
 
     # Any thread
 
@@ -279,7 +280,7 @@ class Pump:
             except CorgiError as error:
                 settlement.resolve(error)
 
-        task = self.shell.loop.create_task(send())
+        task = start_task(send(), loop=self.shell.loop)
         self._requests.add(task)
         task.add_done_callback(self._requests.discard)
 

@@ -26,6 +26,7 @@ from corgi.client.core.options import ClientOptions
 from corgi.client.core.queue_workers import HEARTBEATS_PER_SESSION, QueueWorkers
 from corgi.client.core.requests import RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute, replaced_error
+from corgi.client.tasks import start_task
 from corgi.client.transport import known_nodes
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.dialing import Connector, hand_to_loop
@@ -349,7 +350,7 @@ class QueueClient:
         stalled, self._timer = now - self._timer_at > SILENCE_S / 8, None  # then silence says nothing about the node
         if self._dial_at is not None and now >= self._dial_at:
             self._dial_at = None
-            self._dial = self.loop.create_task(self._shared.dial(self, self._next_address()))
+            self._dial = start_task(self._shared.dial(self, self._next_address()), loop=self.loop)
         elif self.connection is not None and now - self.connection.heard_at() > SILENCE_S and not stalled:
             self.connection.close()
         self._requests.advance(now)

@@ -8,6 +8,7 @@ from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
 from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
 from corgi.client.consume.retry_policy import RetryPolicy
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 
 _Batch = list[tuple[Verdict, "asyncio.Future[CorgiError | None]"]]
@@ -36,7 +37,7 @@ class Rejections:
         outcome: asyncio.Future[CorgiError | None] = self._shell.loop.create_future()
         self._unsent.setdefault(partition, []).append((verdict, outcome))
         if partition not in self._senders:
-            self._senders[partition] = self._shell.loop.create_task(self._send(partition))
+            self._senders[partition] = start_task(self._send(partition), loop=self._shell.loop)
         message.rejected = True
         if (error := await outcome) is None:
             if partition.committed(message, number, term):

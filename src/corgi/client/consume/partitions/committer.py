@@ -21,6 +21,7 @@ from corgi.client.consume.failure_reports import report_commit
 from corgi.client.consume.partitions.commit_transactions import CommitTransactions
 from corgi.client.consume.partitions.commits import prepare
 from corgi.client.core.links import Answer
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Commit, CommitReply
 
@@ -170,7 +171,7 @@ class Committer:
             )  # fmt: skip
         self.two_phase += 1
         self.commits += 1
-        task = self._shell.loop.create_task(self._run_transaction(group, unit, commit))
+        task = start_task(self._run_transaction(group, unit, commit), loop=self._shell.loop)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

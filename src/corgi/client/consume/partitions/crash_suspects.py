@@ -13,6 +13,7 @@ from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.consume.source import Leases
 from corgi.client.core.isolation import Deadlines
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 
 ISOLATION_S = 600.0  # the longest that a suspect keeps others from starting, since it may be waiting for one of them
@@ -59,7 +60,7 @@ class CrashSuspects:
         if not was_alone:
             self._leave(suspect)
             return
-        task = self._loop.create_task(self._member.commit_now(unit))
+        task = start_task(self._member.commit_now(unit), loop=self._loop)
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
         task.add_done_callback(lambda _: self._leave(suspect))

@@ -37,6 +37,7 @@ from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.membership import Membership
 from corgi.client.core.subscriber import Start
 from corgi.client.core.unit_notes import NO_NOTES, UnitNotes
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Assigned, Unit
 
@@ -477,7 +478,7 @@ class GroupMember:
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         """Start a task that is cancelled when the member closes."""
-        task = self._shell.loop.create_task(work)
+        task = start_task(work, loop=self._shell.loop)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

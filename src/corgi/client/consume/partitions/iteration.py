@@ -44,6 +44,7 @@ from corgi.client.consume.partitions.streams import OPEN_MAX
 from corgi.client.consume.retry_policy import Rejected, RetryRequested, error_text
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.core.unit_notes import COUNTS_MAX
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
@@ -175,7 +176,7 @@ class GroupIteration:
 
     def _close_if_abandoned(self) -> None:
         if self._abandoned and not self._closed and not any(one.running for one in self.member.units.values()):
-            self._ending = self._shell.loop.create_task(self.close())
+            self._ending = start_task(self.close(), loop=self._shell.loop)
 
     # MemberListener
 

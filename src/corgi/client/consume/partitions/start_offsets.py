@@ -18,6 +18,7 @@ from corgi.base.ids import TopicId
 from corgi.client.consume.delivered import AssignedUnit
 from corgi.client.core.progress import Range
 from corgi.client.core.subscriber import Start
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask, ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Assigned, CursorInfo, Cursors, CursorsReply
@@ -73,7 +74,7 @@ class StartOffsets:
         self._origin = origin
         self._before: dict[str, asyncio.Task[_TopicAtJoin]] = {}
         if start != Start("earliest") and not shell.loop.is_closed():
-            self._before = {topic: shell.loop.create_task(self._inspect(topic)) for topic in topics}
+            self._before = {topic: start_task(self._inspect(topic), loop=shell.loop) for topic in topics}
         for task in self._before.values():
             task.add_done_callback(retrieve_exception)
 

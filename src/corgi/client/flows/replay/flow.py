@@ -31,6 +31,7 @@ from corgi.client.flows.replay.lingering import LINGER_S
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
 from corgi.client.flows.replay.turns import Turns, Wait
 from corgi.client.flows.requests import step_name
+from corgi.client.tasks import start_task
 from corgi.client.values.supplements import supplemented
 
 Seal = Callable[[], Awaitable[None]]
@@ -433,7 +434,7 @@ class Flow:
             work.close()  # it may not have started
 
         with outside_branches():
-            self._tasks.add(task := self._loop.create_task(run()))
+            self._tasks.add(task := start_task(run(), loop=self._loop))
         task.add_done_callback(ended)
         return task
 

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from corgi.client.tasks import start_task
+
 
 class Gathering[K, T]:
     """Calls ``send`` in a task with the items of one key. They weigh at most ``weight_max``, unless there is one."""
@@ -20,7 +22,7 @@ class Gathering[K, T]:
         items, total = self._open.get(key) or ([], 0)
         if not items or total + weight > self._weight_max:
             items, total = [], 0
-            self._tasks.add(task := self._loop.create_task(self._run(key, items)))
+            self._tasks.add(task := start_task(self._run(key, items), loop=self._loop))
             task.add_done_callback(self._tasks.discard)
         items.append(item)
         self._open[key] = items, total + weight

@@ -23,6 +23,7 @@ from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.lingering import Lingering
 from corgi.client.flows.replay.submissions import Submissions
 from corgi.client.results.watch import RETRY_S, is_outage, outlast_outage
+from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.flow_messages import (
     ENTRIES_PER_REQUEST,
@@ -115,7 +116,7 @@ class JournalUpdates:
         place = job.topic, job.partition
         if (queue := self._queues.get(place)) is None:
             queue = self._queues[place] = deque()
-            self._senders.add(sender := self.shell.loop.create_task(self._send_all(place)))
+            self._senders.add(sender := start_task(self._send_all(place), loop=self.shell.loop))
             sender.add_done_callback(self._senders.discard)
         queue.append(_Update(journal, job, entries, awaits, life, done := self.shell.loop.create_future()))
         return done
@@ -137,7 +138,7 @@ class JournalUpdates:
             with suppress(CorgiError):
                 await self.update(job, Journal(token_of_flow(job)), ())
 
-        self._senders.add(sender := self.shell.loop.create_task(wake()))
+        self._senders.add(sender := start_task(wake(), loop=self.shell.loop))
         sender.add_done_callback(self._senders.discard)
 
     async def _read(self, job: Delivered[bytes], first: int, wait_ms: int, *, is_idle: bool) -> FlowState | None:

@@ -10,6 +10,7 @@ from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.flow import Flow, stored_value
 from corgi.client.flows.replay.tries import NO_OPTIONS, step
+from corgi.client.tasks import start_task
 from corgi.client.value_types import ValueType
 
 
@@ -18,7 +19,7 @@ async def race[T](flow: Flow | None, name: str, branches: Mapping[str, Awaitable
     if not branches or not all(map(inspect.isawaitable, branches.values())):
         hint = 'pass each as a keyword argument, such as deadline=job.sleep("deadline", "1d")'
         raise StepError("invalid-argument", f"the branches of the race {name!r} must be awaitable", hint=hint)
-    tasks = {key: asyncio.ensure_future(branch) for key, branch in branches.items()}
+    tasks = {key: _started(branch) for key, branch in branches.items()}
     try:
         stored = None if flow is None else await _stored_winner(flow, name, tasks)
         await asyncio.wait(tasks.values() if stored is None else [tasks[stored]], return_when=asyncio.FIRST_COMPLETED)
@@ -51,3 +52,7 @@ async def _stored_winner(flow: Flow, name: str, branches: Mapping[str, object]) 
 @cache
 def _text() -> ValueType:
     return ValueType(str, "the winner of a race")
+
+
+def _started[T](branch: Awaitable[T]) -> asyncio.Future[T]:
+    return start_task(branch) if asyncio.iscoroutine(branch) else asyncio.ensure_future(branch)

@@ -14,6 +14,7 @@ from corgi.client.flows.replay.branches import Branch, Branches, thread_branch
 from corgi.client.flows.replay.errors import Interrupted, StepError
 from corgi.client.flows.replay.shapes import Work, work_of_thread
 from corgi.client.hosts.contexts import with_locale
+from corgi.client.tasks import start_task
 
 FAILED_CHECK_S = 0.02  # between two checks of the threads beside one that has failed
 _running: set[asyncio.Task[Any]] = set()  # an event loop refers to its tasks only weakly
@@ -108,7 +109,7 @@ class Threads:
         def start() -> None:
             if foreign is not None:
                 met_foreign()
-            _running.add(task := self._loop.create_task(run()))
+            _running.add(task := start_task(run(), loop=self._loop))
             task.add_done_callback(ended)
 
         try:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from corgi import DeadLetter, Resolution
-from corgi._internal import NamedSelection, read_previews
+from corgi._internal import NamedSelection, read_previews, start_task
 from corgi.base.errors import CorgiError
 from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway import problems
@@ -98,7 +98,7 @@ async def resolve(visit: Visit) -> Result:
             operation = {"retry": redrive.retry, "replay": redrive.replay, "drop": redrive.drop}[action]
             return await operation(NamedSelection(was_confirmed, named) if named else was_confirmed)
 
-    job = monitor.jobs[source] = Job(action, total, redrive, asyncio.create_task(run()))
+    job = monitor.jobs[source] = Job(action, total, redrive, start_task(run()))
     await asyncio.wait([job.task], timeout=JOB_WAIT_S)
     if not job.task.done():
         return Redirect("/dead-letters")

@@ -13,6 +13,7 @@ import asyncio
 import time
 from typing import Final
 
+from corgi._internal import start_task
 from corgi.base.errors import CorgiError
 from corgi.gateway.console.sign_in.claims import Claims
 from corgi.gateway.console.sign_in.provider import ProviderClient
@@ -41,7 +42,7 @@ class Renewals:
         if session not in self._renewals:
             if len(self._renewals) >= RESULTS_MAX:
                 self._forget_oldest_result()
-            self._renewals[session] = asyncio.create_task(self._renew(session))
+            self._renewals[session] = start_task(self._renew(session))
         result = await asyncio.shield(self._renewals[session])
         if isinstance(result, CorgiError):
             raise result.copy()

@@ -13,6 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address, Answer, Done
 from corgi.client.core.options import ClientOptions
+from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.sdk import (
@@ -158,7 +159,7 @@ class Machine:
         with self.loop.running():
             self.stop = asyncio.Event()
             self.shell = SimShell(self, options, seeds)
-            self._task = self.loop.create_task(self._live())
+            self._task = start_task(self._live(), loop=self.loop)
         self._task.add_done_callback(self._over)
 
     def checked(self, handler: Handler) -> Handler:

@@ -7,6 +7,7 @@ from corgi.base.topics import partitioners
 from corgi.base.topics.partitioners import partition_of
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
+from corgi.client.tasks import start_task
 from corgi.core.state.queues import settled
 from corgi.lab.history.model import OK, UNKNOWN, Send
 from corgi.lab.sim.checks.queues import stored_in
@@ -40,7 +41,7 @@ class QueuePublisher:
         pending: set[asyncio.Task[None]] = set()
         while self._topic.context.producing or not self._published:  # an outage may have delayed the topic
             for _ in range(self._chance.choice((1, 1, 2, 8))):
-                task = self._loop.create_task(self._send())
+                task = start_task(self._send(), loop=self._loop)
                 pending.add(task)
                 task.add_done_callback(pending.discard)
             await asyncio.sleep(interval_s * (0.5 + self._chance.random()))

@@ -23,6 +23,7 @@ from corgi.base.limits import GROUPS_DEFAULT, KIB
 from corgi.broker.node.node import Node
 from corgi.client.admin.nodes import Nodes
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.tasks import start_task
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine
 from corgi.lab.sim.clients.retrying import attempt, until_done
@@ -100,12 +101,12 @@ class Growth(Scenario):
         await until_done(partial(mq.topics.create, name, partitions=len(traffic), exist_ok=True, retention_bytes=kept))
         for partition, share in enumerate(traffic):
             writing = self._write(mq, name, partition, bytes(int(share * MESSAGE_BYTES)))
-            self._writers.append(asyncio.ensure_future(writing))
+            self._writers.append(start_task(writing))
 
     async def _write(self, mq: ConsumerApi, topic: str, partition: int, value: bytes) -> None:
         await asyncio.sleep(self.chance.random() * PACE_S)
         while self._writing:
-            pause = asyncio.ensure_future(asyncio.sleep(PACE_S))
+            pause = start_task(asyncio.sleep(PACE_S))
             if await attempt(mq.publish(topic, value, partition=partition)) is not None:
                 self._written[topic, partition] += len(value)
                 self.context.history.other_operations += 1

@@ -18,6 +18,7 @@ from corgi.base.cluster.impairments import Impairment
 from corgi.base.ids import NodeId, ballot_node
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.publish.transaction_api import TransactionApi
+from corgi.client.tasks import start_task
 from corgi.lab.sim.clients.machines import Machine
 from corgi.lab.sim.clients.retrying import until_done
 from corgi.lab.sim.cluster import ClusterOptions
@@ -105,11 +106,11 @@ class Limping(Scenario):
         )
         self._worker = self.spawn("worker", self._work)
         await asyncio.sleep(LOAD_FROM_S - self.world.now)
-        tasks = [machine.loop.create_task(self._transact(mq))]
+        tasks = [start_task(self._transact(mq), loop=machine.loop)]
         while self._is_loaded:
             key = b"%d" % len(tasks)
             kind = WRITES[len(tasks) % len(WRITES)]
-            tasks.append(machine.loop.create_task(self._timed(kind, partial(self._write, mq, kind, key))))
+            tasks.append(start_task(self._timed(kind, partial(self._write, mq, kind, key)), loop=machine.loop))
             await asyncio.sleep(0.025)
         await asyncio.gather(*tasks)
         self._worker.ask_to_stop()

@@ -25,6 +25,7 @@ from corgi.client.messages import Message
 from corgi.client.results import batch_format
 from corgi.client.results.ids import JobAddress, parse_id
 from corgi.client.results.job import JobFailed
+from corgi.client.tasks import start_task
 from corgi.lab.sim.checks.job_outcomes import Evidence, Outcome, OutcomeLedger
 from corgi.lab.sim.clients.machines import Machine, SimulatedError
 from corgi.lab.sim.clients.own_standby import client_of
@@ -103,7 +104,7 @@ class Results(Scenario):
             if number >= ROUNDS_MIN and self._ids and not self.context.producing:
                 break
             name = b"%d" % next(self._numbers)
-            waits.append(asyncio.create_task(kinds[number % len(kinds)](mq, name)))
+            waits.append(start_task(kinds[number % len(kinds)](mq, name)))
             await asyncio.sleep(self.chance.random() * 0.4)
         self._submitting -= 1
         await asyncio.gather(*waits)
@@ -163,7 +164,7 @@ class Results(Scenario):
         while self._submitting:
             await asyncio.sleep(0.1)
             for name, id_ in self._ids[len(waits) :]:
-                waits.append(asyncio.create_task(self._await(mq, name, id_, self.chance.choice((0.0, 0.3, 2.0)))))
+                waits.append(start_task(self._await(mq, name, id_, self.chance.choice((0.0, 0.3, 2.0)))))
         await asyncio.gather(*waits)
 
     # -- consumers -----------------------------------------------------------------------------------------------------

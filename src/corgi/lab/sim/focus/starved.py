@@ -16,6 +16,7 @@ from typing import Any, override
 
 from corgi.base.ids import NodeId
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.tasks import start_task
 from corgi.lab.sim.checks.true_time import AGREE_S
 from corgi.lab.sim.clients.machines import Machine
 from corgi.lab.sim.clients.retrying import until_done
@@ -86,7 +87,7 @@ class Starved(Scenario):
         while self.world.now < self._backlog_at:
             self._published.append(job := b"%d" % len(self._published))
             publish = partial(mq.publish, TOPIC, job, key=job, timestamp=0)
-            tasks.append(machine.loop.create_task(until_done(publish)))
+            tasks.append(start_task(until_done(publish), loop=machine.loop))
             await asyncio.sleep(0.1)
         await asyncio.gather(*tasks)
 

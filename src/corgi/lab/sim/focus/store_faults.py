@@ -24,6 +24,7 @@ from corgi.broker.objects.evidence import Record
 from corgi.client.admin.nodes import Nodes
 from corgi.client.admin.object_store import change_store, describe_store
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.tasks import start_task
 from corgi.client.transport.fetching import FetchTarget, fetch
 from corgi.client.transport.requests import route_of
 from corgi.lab.sim.clients.machines import Machine as Client
@@ -103,7 +104,7 @@ class StoreFaults(Objects):
         create = partial(mq.topics.create, name, partitions=1, exist_ok=True)
         await until_done(partial(create, retention_bytes=RETENTION_BYTES, local_retention_bytes=0))
         self._topics.append(name)
-        return asyncio.ensure_future(self._write(mq, name))
+        return start_task(self._write(mq, name))
 
     async def _write(self, mq: ConsumerApi, topic: str) -> None:
         while self.context.producing:

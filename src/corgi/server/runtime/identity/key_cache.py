@@ -16,6 +16,7 @@ from joserfc.jwk import Key
 
 from corgi.base.auth.providers import Provider
 from corgi.base.errors import CorgiError
+from corgi.client.tasks import start_task
 from corgi.client.transport.retry_after import BusyError
 from corgi.server.runtime.identity.key_sets import NoKeysError, fetch_keys, load_keys, store_keys
 
@@ -51,7 +52,7 @@ class KeyCache:
         self._empty_since = inf  # the first empty key set since the last good one
         self._fetch_at = -inf  # no fetch begins earlier
         self._last_fetch.set()
-        self._task = self._loop.create_task(self._keep_current())
+        self._task = start_task(self._keep_current(), loop=self._loop)
 
     @property
     def is_failing(self) -> bool:

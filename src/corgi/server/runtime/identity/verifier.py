@@ -9,6 +9,7 @@ from pathlib import Path
 from corgi.base.auth.providers import OutsideIdentity, Provider
 from corgi.base.errors import CorgiError
 from corgi.broker.service.futures import Future
+from corgi.client.tasks import start_task
 from corgi.server.runtime.identity import access_tokens
 from corgi.server.runtime.identity.key_cache import KeyCache
 
@@ -40,7 +41,7 @@ class Verifier:
         if len(self._tasks) >= WAITING_MAX:
             raise CorgiError("overloaded", f"{WAITING_MAX} tokens are already waiting to be checked")
         result: Future[OutsideIdentity] = Future()
-        task = self._loop.create_task(self._verify(token))
+        task = start_task(self._verify(token), loop=self._loop)
         task.add_done_callback(partial(self._finished, result))
         self._tasks.add(task)
         return result
