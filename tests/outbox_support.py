@@ -2,7 +2,7 @@
 
 import sqlalchemy as sa
 
-from corgi.client.results.ids import parse_id
+from corgi.client.job_ids import parse_id
 from corgi.client.results.outbox_jobs import OutboxValue
 from corgi.contrib.jobs import Connection
 from corgi.contrib.sqlalchemy import stored_outbox_table

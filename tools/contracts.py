@@ -25,12 +25,12 @@ class PureContract(Contract):
     packages = fields.SetField(subfield=fields.StringField())
     forbidden = fields.SetField(subfield=fields.StringField())
     without = fields.SetField(subfield=fields.StringField(), required=False)
-    ignore_imports = fields.SetField(subfield=fields.ImportExpressionField(), required=False)
+    ignored_imports = fields.SetField(subfield=fields.ImportExpressionField(), required=False)
 
     @override
     def check(self, graph: ImportGraph, verbose: bool, **kwargs: object) -> ContractCheck:
         """Collect the shortest chain of imports from each offending module."""
-        ignored = cast("list[ImportExpression] | None", self.ignore_imports)
+        ignored = cast("list[ImportExpression] | None", self.ignored_imports)
         contract_utils.remove_ignored_imports(graph, ignored, contract_utils.AlertLevel.ERROR)
         packages = sorted(cast("set[str]", self.packages))
         forbidden = sorted(cast("set[str]", self.forbidden))

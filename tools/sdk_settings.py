@@ -6,7 +6,7 @@ from pathlib import Path
 import corgi
 from corgi.base.topics.topic_settings import PUBLIC, Setting
 
-PATH = Path(corgi.__file__).parent / "client" / "admin" / "generated_settings.py"
+PATH = Path(corgi.__file__).parent / "client" / "topics" / "generated_settings.py"
 LINE_MAX = 120
 TEMPLATE = '''\
 """The keyword arguments for topic settings. Generated from ``base/topics/topic_settings`` by: make docs ARGS=--write"""

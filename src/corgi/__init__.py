@@ -9,7 +9,6 @@ from corgi._installation import check_installation
 lazy from corgi.base.errors import CorgiError
 lazy from corgi.client.admin.dead_letters import Backlog, DeadLetter, DeadLetters, Resolution
 lazy from corgi.client.admin.finished_jobs import FinishedJob
-lazy from corgi.client.admin.generated_settings import TopicSettings
 lazy from corgi.client.admin.groups import (
     GroupDelivery,
     GroupDescription,
@@ -26,8 +25,6 @@ lazy from corgi.client.admin.queue_controls import KeyLimits, QueueControls, Que
 lazy from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
 lazy from corgi.client.admin.schedules import Missed, Schedule
 lazy from corgi.client.admin.stop_check import StopCheck
-lazy from corgi.client.admin.stored_sizes import StoredSize
-lazy from corgi.client.admin.topics import Fetched
 lazy from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
 lazy from corgi.client.admin.worker_lists import WorkerDescription
 lazy from corgi.client.app.app import App
@@ -57,8 +54,8 @@ lazy from corgi.client.consume.receiver import Receiver
 lazy from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY
 lazy from corgi.client.consume.subscription import Subscription
 lazy from corgi.client.corgi import Corgi, connect
-lazy from corgi.client.flows.listing import JobChild, JobStep
 lazy from corgi.client.flows.replay.errors import FinalError, WaitTimeoutError
+lazy from corgi.client.journals.listing import JobChild, JobStep
 lazy from corgi.client.messages import Message, NodeDescription, PartitionDescription, Receipt, TopicDescription
 lazy from corgi.client.pages import Page
 lazy from corgi.client.publish.atomic import Atomic, AtomicReceipt
@@ -68,6 +65,9 @@ lazy from corgi.client.publish.timers import Timer, TimerList
 lazy from corgi.client.results.batch_format import BatchResult
 lazy from corgi.client.results.batches import JobBatch
 lazy from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
+lazy from corgi.client.topics.api import Fetched
+lazy from corgi.client.topics.generated_settings import TopicSettings
+lazy from corgi.client.topics.stored_sizes import StoredSize
 lazy from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 lazy from corgi.client.transport.endpoint import TLS, Endpoint
 lazy from corgi.client.transport.token_sources import ClientCredentials, TokenFile

@@ -10,8 +10,6 @@ from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retri
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.named_letters import NamedSelection
 from corgi.client.admin.queues import checked_stats, count_messages, count_succeeded, pause_check
-from corgi.client.admin.setting_texts import is_duration, setting_text
-from corgi.client.admin.topics import history_of, read_previews
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import may_connect_again, renew_login
 from corgi.client.app.app import wrap_submits
@@ -46,6 +44,7 @@ from corgi.client.decoding import DECODER_LOCK
 from corgi.client.flows.replay.checkpoint_rows import CheckpointTable
 from corgi.client.flows.replay.checkpoints import DATABASE_PROVIDERS, Guard, StepDatabase
 from corgi.client.flows.replay.errors import StepError
+from corgi.client.job_ids import is_job_id, named, unlocated
 from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
@@ -54,7 +53,6 @@ from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.timers import due_time, same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
-from corgi.client.results.ids import is_job_id, named, unlocated
 from corgi.client.results.options import OutboxJobOptions
 from corgi.client.results.outbox_jobs import (
     OutboxValue,
@@ -75,6 +73,8 @@ from corgi.client.results.snapshots import (
     submitted_id,
 )
 from corgi.client.tasks import start_task
+from corgi.client.topics.api import history_of, read_previews
+from corgi.client.topics.setting_texts import is_duration, setting_text
 from corgi.client.trace_context import handled_from, with_current_trace
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json

@@ -9,9 +9,9 @@ import pytest
 
 import corgi
 from corgi.cli.main import main
-from corgi.client.admin import topics as sdk_topics
 from corgi.client.blocking.corgi import connect
 from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.topics import api as sdk_topics
 from corgi.testing.embedded import Broker
 
 pytestmark = pytest.mark.long

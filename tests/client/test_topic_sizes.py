@@ -12,7 +12,7 @@ from corgi import StoredSize
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.broker.node import disk_usage
-from corgi.client.admin import stored_sizes
+from corgi.client.topics import stored_sizes
 from corgi.server import size_samples
 from waiting import eventually
 

@@ -11,8 +11,8 @@ import sqlalchemy as sa
 
 import corgi
 from corgi.base.topics.partitioners import partition_of
+from corgi.client.job_ids import named
 from corgi.client.publish.prepared import PreparedMessages
-from corgi.client.results.ids import named
 from corgi.client.results.outbox_jobs import OutboxValue
 from corgi.contrib.jobs import Connection
 from corgi.contrib.sqlalchemy import stored_outbox_table

@@ -16,8 +16,8 @@ from corgi.base.errors import BY_CODE
 from corgi.base.levels import PEER_VERSIONS, SERVED
 from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
-from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.core.options import ACKS
+from corgi.client.topics.generated_settings import TopicSettings
 from corgi.mirror.copier import Totals
 from corgi.mirror.metrics import MirrorMetrics
 from corgi.server.config import load

@@ -17,7 +17,7 @@ import pytest_asyncio
 from gateway_support import Site, embedded_site, events_of, gateway_for, pages_of, problem
 from websockets.asyncio.client import connect
 
-from corgi.client.admin.topics import Topics
+from corgi.client.topics.api import Topics
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
 from waiting import eventually
 

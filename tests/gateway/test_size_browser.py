@@ -9,7 +9,7 @@ from playwright.async_api import Page, expect
 
 import corgi
 from corgi.base.support.formatting import format_bytes
-from corgi.client.admin import topics as sdk_topics
+from corgi.client.topics import api as sdk_topics
 from corgi.testing.embedded import Broker
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("chromium")]

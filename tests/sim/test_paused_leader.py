@@ -5,8 +5,8 @@ from itertools import combinations
 
 import pytest
 
-from corgi.client.admin.topics import Topics
 from corgi.client.publish.publishing import Publisher
+from corgi.client.topics.api import Topics
 from corgi.lab.history.model import History
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine

@@ -7,12 +7,12 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import FLIGHT_BYTES_MAX, MIB, SEGMENT_BYTES, TAIL_BYTES_MAX, VALUE_BYTES_MAX
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.group_subscription import group_subscription
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.options import ClientOptions
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
+from corgi.client.topics.api import Topics
 from corgi.core.state.consumers.coordinators import kept_in
 from corgi.lab.history.model import History
 from corgi.lab.sim.clients import machines

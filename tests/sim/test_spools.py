@@ -11,9 +11,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.node.node import Node
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.publish.publishing import Publisher
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.core.log.spool import decode_file
 from corgi.lab.history.model import History

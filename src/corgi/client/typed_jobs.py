@@ -9,10 +9,10 @@ from corgi.client.codecs import Codec
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.options import HandlerOptions
+from corgi.client.job_ids import named, parse_id
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Key, check_items
 from corgi.client.results.batches import BatchOptions, JobBatch
-from corgi.client.results.ids import named, parse_id
 from corgi.client.results.job import SubmittedJob
 from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.values.supplements import headers_for

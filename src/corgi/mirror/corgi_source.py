@@ -16,8 +16,8 @@ from corgi.base.mirroring import handover, mirrors
 from corgi.base.mirroring.mirrors import CopiedCursor
 from corgi.client.admin.health import linked_nodes
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
-from corgi.client.admin.topics import COMPACTED, END, START
 from corgi.client.corgi import Corgi
+from corgi.client.topics.api import COMPACTED, END, START
 from corgi.client.transport import known_nodes
 from corgi.client.transport.requests import ask_for, ask_for_payload
 from corgi.mirror.job_feed import JobFeed

@@ -19,7 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.mirroring import mirrors
 from corgi.base.mirroring.mirrors import CopiedCursor, Finding, FindingState, MirrorEntry, MirrorOverview, MirrorReport
-from corgi.client.admin.topics import Topics
+from corgi.client.topics.api import Topics
 from corgi.mirror.groups import GroupPass
 from corgi.mirror.pace import monotonic
 from corgi.mirror.partition import REPORT_S

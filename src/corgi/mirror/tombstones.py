@@ -15,8 +15,8 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.base.records import Record, decode_batch
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay_pieces
+from corgi.client.topics.api import Topics
 from corgi.client.transport.shell import Shell
 from corgi.core.state.mirroring.mirrored import place_batches
 from corgi.mirror.batches import Run, UncopyableError, prepare

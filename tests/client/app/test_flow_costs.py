@@ -13,8 +13,8 @@ from corgi.broker.key_index.key_search import KeySearch
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.flows.journals import Journals
 from corgi.broker.queues.flows.records import is_head_key
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay import journal_updates
+from corgi.client.journals.journal import Journal
 from cycles import copies_in_cycles
 
 pytestmark = pytest.mark.long

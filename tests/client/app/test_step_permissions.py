@@ -9,7 +9,7 @@ from app_support import working
 import corgi
 from corgi.base.jobs.flows import Entry, EntryKind, Parent
 from corgi.base.records import encode_batch
-from corgi.client.results.ids import parse_id
+from corgi.client.job_ids import parse_id
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.testing.embedded import Broker
 from corgi.wire import flow_messages as f

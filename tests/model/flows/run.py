@@ -7,7 +7,7 @@ import corgi
 from corgi.base.topics.part_names import is_steps_name
 from corgi.broker.queues.flows.records import CURSORS_KEY
 from corgi.client.flows.replay.admission import HANDLED
-from corgi.client.results.ids import parse_id
+from corgi.client.job_ids import parse_id
 from model.flows.plans import FUNCTIONS, named, waits_in
 from model.flows.rules import Flow, FlowModel, IdempotencyKeys
 from model.flows.steps import FAULTS, STEPS

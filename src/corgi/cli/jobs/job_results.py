@@ -22,7 +22,7 @@ from corgi.cli.output import OutputOption, print_json, print_table, print_value,
 from corgi.cli.terminal import one_line, say
 lazy from corgi.cli.messages.pub import parse_header
 lazy from corgi.client.arguments import seconds
-lazy from corgi.client.flows.listing import JobStep
+lazy from corgi.client.journals.listing import JobStep
 lazy from corgi.client.results.job import SubmittedJob
 lazy from corgi.client.results.snapshots import (
     JobSnapshot,

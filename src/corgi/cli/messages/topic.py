@@ -12,8 +12,8 @@ from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import is_declined, plural, say
 lazy from corgi import Corgi, StoredSize
 lazy from corgi.base.topics.queue_parts import ExistingParts, QueuePart
-lazy from corgi.client.admin.stored_sizes import largest_first
 lazy from corgi.client.messages import PartitionDescription, TopicDescription
+lazy from corgi.client.topics.stored_sizes import largest_first
 
 app = App(
     name="topic",

@@ -1,1 +1,1 @@
-"""Administration: topics, consumer groups, queues, schedules, nodes, users, lag, dead letters and health."""
+"""Administration: consumer groups, queues, schedules, nodes, users, lag, dead letters and health."""

@@ -39,17 +39,17 @@ from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.named_letters import NamedSelection, Spans
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.dead_letters import number_in
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import ByName, is_submitted, parse_id
 from corgi.client.messages import Message
 from corgi.client.pages import PAGE_BYTES, Page, cursor_of, numbers_in
 from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.client.results.ids import ByName, is_submitted, parse_id
+from corgi.client.topics.api import Topics
 from corgi.client.trace.model import TracePlace
 from corgi.client.transport.letter_cursors import LetterCursors, letter_cursors, letter_route, read_slices
 from corgi.client.transport.requests import info_of, route_of

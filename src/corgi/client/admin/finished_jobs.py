@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.settlements import STARTED_LATER
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import is_submitted, job_id_of, parse_id
 from corgi.client.messages import Message
 from corgi.client.pages import Load, Page, PageBudget
-from corgi.client.results.ids import is_submitted, job_id_of, parse_id
 from corgi.client.results.watch import ask_about
 from corgi.client.trace.finder import Finder, Hit, bounded, parse_cursor
 from corgi.client.trace.search import PARTITIONS_AT_ONCE

@@ -11,7 +11,6 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.support.offset_ranges import count_from
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
     StartAt,
@@ -25,6 +24,7 @@ from corgi.client.arguments import (
 from corgi.client.consume.options import check_queues
 from corgi.client.core.names import with_pattern_hint
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_each_node, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call

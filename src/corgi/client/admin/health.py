@@ -30,8 +30,8 @@ from corgi.client.admin.progress_findings import nodes_out_of_files, progress_pr
 from corgi.client.admin.topic_findings import held_job_warnings, lagging_group_warnings, topic_warnings
 lazy from corgi.base.ids import NodeId
 lazy from corgi.client.admin.nodes import Nodes, Plan
-lazy from corgi.client.admin.topics import Topics
 lazy from corgi.client.messages import NodeDescription
+lazy from corgi.client.topics.api import Topics
 lazy from corgi.wire.messages import GroupStatus, StatusReply
 
 LINKS_S = 1.0  # to connect to nodes that were not given as seeds

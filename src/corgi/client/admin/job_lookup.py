@@ -11,9 +11,9 @@ from corgi.base.jobs import dead_letters
 from corgi.client.admin.job_letters import lone_letters
 from corgi.client.admin.job_search import TASK_ID, task_header
 from corgi.client.admin.jobs import Job, Jobs, dead_job, delayed_job, parse_job_id
+from corgi.client.job_ids import is_submitted, named
 from corgi.client.messages import size_of
 from corgi.client.pages import PAGE_BYTES, Load, Page
-from corgi.client.results.ids import is_submitted, named
 from corgi.client.results.names import find_name
 from corgi.client.trace.finder import Hit
 from corgi.client.trace.model import MessageTrace

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import TASK_NAME
 from corgi.base.jobs.origin_headers import SEND_ID
-from corgi.client.admin.topics import Topics
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.trace.finder import Finder, requests_for
 from corgi.client.trace.model import MessageTrace
 from corgi.client.trace.traces import Traces

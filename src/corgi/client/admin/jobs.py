@@ -22,9 +22,9 @@ from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_he
 from corgi.client.arguments import as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import is_submitted, parse_id
 from corgi.client.messages import Message, size_of
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
-from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address
 from corgi.client.results.watch import JobWatch
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of

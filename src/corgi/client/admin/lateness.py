@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from corgi.client.admin.groups import OLDEST_MAX, GroupDescription, Groups, GroupUnit, OldestMessage
-from corgi.client.admin.topics import Topics
+from corgi.client.topics.api import Topics
 from corgi.client.trace.history import Checkpoint, read_history
 from corgi.client.trace.records import stored_records
 from corgi.client.transport.requests import info_of

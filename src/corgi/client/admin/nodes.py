@@ -14,8 +14,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import GROUPS_MAX, MOVED_VALUE_BYTES, NODES_MAX
 from corgi.client.admin.stop_check import StopCheck, check_stop
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, between, seconds
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call

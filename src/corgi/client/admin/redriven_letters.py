@@ -13,9 +13,9 @@ from corgi.base.ids import Offset
 from corgi.base.jobs import dead_letters as letters
 from corgi.base.jobs.settlements import Cause
 from corgi.client.admin.letter_copies import LetterCopies
-from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes

@@ -13,13 +13,13 @@ from corgi.base.jobs.declarations import Origin
 from corgi.base.jobs.job_headers import check_job_options
 from corgi.base.jobs.origin_headers import SCHEDULE, SCHEDULED_AT
 from corgi.base.records import Header, encode_batch
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Headers, as_bytes, as_datetime, between, header_list, one_of, topic_name
+from corgi.client.job_ids import new_token
 from corgi.client.messages import Receipt
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Publisher, Value
-from corgi.client.results.ids import new_token
 from corgi.client.results.submitting import with_token
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call

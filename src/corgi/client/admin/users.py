@@ -13,8 +13,8 @@ import msgspec
 from corgi.base.auth.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT_NAME
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, between, seconds
+from corgi.client.topics.api import Topics
 from corgi.client.transport.direct_lines import may_have_connection_quota
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell

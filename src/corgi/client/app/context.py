@@ -26,7 +26,7 @@ lazy from corgi.client.flows.replay.flow import Flow
 lazy from corgi.client.flows.replay.journal_updates import token_of_flow
 lazy from corgi.client.flows.replay.steps import Steps
 lazy from corgi.client.flows.replay.threads import Caller
-lazy from corgi.client.flows.requests import step_name
+lazy from corgi.client.journals.requests import step_name
 lazy from corgi.client.publish.publishing import Key
 lazy from corgi.client.results.job import JobFailed
 

@@ -33,9 +33,9 @@ lazy from corgi.client.consume.retry_policy import RetryPolicy
 lazy from corgi.client.corgi import Corgi
 lazy from corgi.client.flows.replay.children import Call
 lazy from corgi.client.flows.replay.following import following, running_job
+lazy from corgi.client.job_ids import JobAddress, named, parse_id
 lazy from corgi.client.publish.publishing import Key, check_items, pair_of
 lazy from corgi.client.results.batches import BatchOptions, JobBatch
-lazy from corgi.client.results.ids import JobAddress, named, parse_id
 lazy from corgi.client.results.outbox_jobs import OutboxValue
 
 LEFT_S_MIN = 0.001  # of a timeout that connecting has used up

@@ -8,7 +8,7 @@ from corgi.client.arguments import Duration, Time
 from corgi.client.flows.replay.durations import left_ms, timeout_ms
 from corgi.client.flows.replay.errors import as_final
 from corgi.client.flows.replay.waits import Mailbox
-from corgi.client.flows.requests import step_name
+from corgi.client.journals.requests import step_name
 from corgi.client.value_types import ValueType
 
 

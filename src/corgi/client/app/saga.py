@@ -13,7 +13,7 @@ from corgi.client.flows.replay.sagas import Action, OpenSaga
 from corgi.client.flows.replay.step_work import InThread
 from corgi.client.flows.replay.threads import Caller
 from corgi.client.flows.replay.unawaited import step_call
-from corgi.client.flows.requests import step_name
+from corgi.client.journals.requests import step_name
 from corgi.client.publish.publishing import Key
 
 

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
     Read,
@@ -37,6 +36,7 @@ from corgi.client.core.subscriber import Start
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key
 from corgi.client.results.api import SubmitApi
+from corgi.client.topics.api import Topics
 from corgi.client.transport.shell import Shell
 lazy from corgi.client.codecs import Codec
 lazy from corgi.client.consume.group_subscription import GroupSubscription, group_subscription

@@ -21,7 +21,6 @@ from corgi.base.records import RecordFields, iter_batch
 from corgi.base.support.offset_ranges import contains
 from corgi.base.topics import part_names
 from corgi.base.topics.letter_topics import route_letter
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
 from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
@@ -29,6 +28,7 @@ from corgi.client.core.options import ACKS
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.letter_cursors import letter_cursors
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

@@ -19,8 +19,8 @@ from corgi.client.core.lanes import Lanes
 from corgi.client.core.parked_keys import ParkedKeys
 from corgi.client.core.progress import Progress, Range
 from corgi.client.core.unit_notes import NO_NOTES, PREFIX, UnitNotes, decode_notes
+from corgi.client.job_ids import job_id_of
 from corgi.client.messages import Message
-from corgi.client.results.ids import job_id_of
 lazy from corgi.client.arguments import Duration
 lazy from corgi.client.core.routing import TopicRoute
 lazy from corgi.client.publish.transactions import Part

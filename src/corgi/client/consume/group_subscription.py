@@ -6,7 +6,6 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from corgi.base.errors import CorgiError
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, StartAt, Time
 from corgi.client.consume.delivered import AssignedUnit, Delivered
 from corgi.client.consume.failures import FailureHandler
@@ -15,6 +14,7 @@ from corgi.client.consume.partitions.iteration import GroupIteration
 from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, RetryPolicy
 from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply

@@ -10,7 +10,6 @@ from corgi.base.topics.part_names import batches_name, is_batches_name
 from corgi.client.arguments import StartAt
 from corgi.client.tasks import start_task
 lazy from corgi.base.jobs.declarations import Declaration
-lazy from corgi.client.admin.topics import Topics
 lazy from corgi.client.codecs import Codec
 lazy from corgi.client.consume.failures import FailureHandler
 lazy from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
@@ -28,6 +27,7 @@ lazy from corgi.client.consume.retry_policy import RetryPolicy
 lazy from corgi.client.consume.topic_wait import topics_exist
 lazy from corgi.client.core.routing import TopicRoute
 lazy from corgi.client.core.subscriber import Start
+lazy from corgi.client.topics.api import Topics
 lazy from corgi.client.transport.requests import route_of
 lazy from corgi.client.transport.shell import Shell
 

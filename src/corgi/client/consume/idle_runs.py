@@ -17,9 +17,9 @@ from contextlib import asynccontextmanager
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.topics.topic_settings import ParsedSettings
-from corgi.client.admin.topics import Topics
 from corgi.client.messages import TopicDescription
 from corgi.client.tasks import start_task
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply

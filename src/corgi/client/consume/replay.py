@@ -10,11 +10,11 @@ from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import retried_for
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, between, moment, partition_numbers, topic_name
 from corgi.client.consume.range_reader import cancel_fetch, read_range, start_fetch
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.fetching import FetchTarget, Piece
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell

@@ -1,4 +1,4 @@
-"""The rules of flows, which are jobs that take steps.
+"""The rules of flows, which are jobs that take steps. They run in workers.
 
-``journal`` and ``requests`` serve every holder of a job's ID, so ``results`` uses them. ``replay`` runs in workers.
+Journals name the exceptions of ``replay/errors`` by their module, so that module keeps its path.
 """

@@ -12,11 +12,12 @@ from contextlib import contextmanager
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
+from corgi.client.job_ids import job_id_of
 from corgi.client.messages import Message
-from corgi.client.results.ids import job_id_of
 
 REMEMBERED_MAX = 10_000
-_AWAITED = ("corgi.client.app.context", "corgi.client.flows.", "corgi.client.results.")  # steps, waits and results
+# The modules of steps, waits and results.
+_AWAITED = ("corgi.client.app.context", "corgi.client.flows.", "corgi.client.journals.", "corgi.client.results.")
 _reported: OrderedDict[str, None] = OrderedDict()
 
 

@@ -7,7 +7,7 @@ from itertools import batched
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.records import Header, encode_batch
-from corgi.client.admin.topics import Topics
+from corgi.client.topics.api import Topics
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.requests import ask
 from corgi.client.transport.write_calls import write_call

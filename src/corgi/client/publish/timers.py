@@ -22,7 +22,6 @@ from corgi.base.jobs.origin_headers import (
 )
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.records import Header, encode_batch
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
     Time,
@@ -38,6 +37,7 @@ from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.pages import Page, bad_cursor
 from corgi.client.publish.call_order import lane_of
 from corgi.client.publish.gathering import Gatherer, Item, marks_in
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for, error_in, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes, write_call

@@ -5,11 +5,11 @@ from typing import Unpack
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, topic_name
+from corgi.client.job_ids import is_submitted, named, parse_id
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Publisher, Value
 from corgi.client.publish.timers import timer_id
 from corgi.client.results.batches import BatchOptions, BatchSubmitter, JobBatch
-from corgi.client.results.ids import is_submitted, named, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address
 from corgi.client.results.options import RequestOptions, SubmitOptions
 from corgi.client.results.submitting import Submitter

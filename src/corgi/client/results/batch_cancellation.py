@@ -7,9 +7,9 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.support.offset_ranges import ranges_of
+from corgi.client.job_ids import JobAddress
 from corgi.client.results import batch_format
 from corgi.client.results.batch_format import Members
-from corgi.client.results.ids import JobAddress
 from corgi.client.results.job import CANCEL_S
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

@@ -2,8 +2,8 @@
 
 from corgi.client.arguments import Duration
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import JobAddress
 from corgi.client.publish.once import dedup_window
-from corgi.client.results.ids import JobAddress
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

@@ -16,7 +16,7 @@ from corgi.base.limits import KIB
 from corgi.base.records import Header
 from corgi.base.support.offset_ranges import ranges_of
 from corgi.client.core.routing import TopicRoute
-from corgi.client.results.ids import JobAddress
+from corgi.client.job_ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 from corgi.wire.ranges import I64
 

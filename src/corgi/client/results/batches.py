@@ -20,6 +20,7 @@ from corgi.base.records import Header, RecordFields, encode_batch
 from corgi.base.topics.part_names import batches_name, is_batches_name
 from corgi.client.arguments import Duration, as_bytes, between, header_list, seconds, topic_name
 from corgi.client.core.routing import TopicRoute, choose_partition
+from corgi.client.job_ids import JobAddress, new_token, parse_id
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Item, check_items, pair_of
@@ -35,7 +36,6 @@ from corgi.client.results.batch_format import (
     Callback,
     Members,
 )
-from corgi.client.results.ids import JobAddress, new_token, parse_id
 from corgi.client.results.job import JobFailed, SubmittedJob
 from corgi.client.results.submitting import route_with_results, with_token
 from corgi.client.results.watch import JobWatch

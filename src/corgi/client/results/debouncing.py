@@ -8,8 +8,8 @@ from corgi.base.jobs.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import as_bytes, seconds, short_id
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import JobAddress, new_token
 from corgi.client.publish.publishing import Value
-from corgi.client.results.ids import JobAddress, new_token
 from corgi.client.trace_context import with_current_trace
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for

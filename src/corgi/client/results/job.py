@@ -11,11 +11,11 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
-from corgi.client.flows.listing import JobStep
+from corgi.client.journals.listing import JobStep
 from corgi.client.transport.write_calls import write_call
-lazy from corgi.client.flows.requests import send_value
-lazy from corgi.client.flows.step_reader import StepReader
-lazy from corgi.client.results.ids import ANY_PARTITION, JobAddress
+lazy from corgi.client.job_ids import ANY_PARTITION, JobAddress
+lazy from corgi.client.journals.requests import send_value
+lazy from corgi.client.journals.step_reader import StepReader
 lazy from corgi.client.results.watch import JobWatch, Report, ask_about
 lazy from corgi.client.transport.requests import ask_for, route_of
 lazy from corgi.client.transport.shell import Shell

@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.records import Header, encode_batch
 from corgi.base.support.backoff import Backoff
 from corgi.client.core.routing import TopicRoute
-from corgi.client.results.ids import JobAddress
+from corgi.client.job_ids import JobAddress
 from corgi.client.tasks import start_task
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of, time_left

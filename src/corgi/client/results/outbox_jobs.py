@@ -10,9 +10,9 @@ from corgi.base.jobs.job_results import token_of
 from corgi.base.records import Header
 from corgi.client.codecs import Encoded, encode_undeclared
 from corgi.client.core.routing import TopicRoute
-from corgi.client.flows.requests import check_size, id_of_value, step_name
+from corgi.client.job_ids import JobAddress, new_token, parse_id, unlocated
+from corgi.client.journals.requests import check_size, id_of_value, step_name
 from corgi.client.results.api import SubmitApi
-from corgi.client.results.ids import JobAddress, new_token, parse_id, unlocated
 from corgi.client.results.job import known_address
 from corgi.client.results.names import submit_named
 from corgi.client.results.snapshots import send_or_refuse

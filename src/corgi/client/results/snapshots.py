@@ -9,8 +9,8 @@ from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
 lazy from corgi.base.jobs.job_results import source_of, token_of
-lazy from corgi.client.flows.listing import JobChild, JobStep
-lazy from corgi.client.results.ids import job_id_of
+lazy from corgi.client.job_ids import job_id_of
+lazy from corgi.client.journals.listing import JobChild, JobStep
 lazy from corgi.client.transport.requests import info_of, route_of
 
 CHECK_ID = "check the ID, or find the job by its key: corgi job list TOPIC --group workers --key KEY"

@@ -15,6 +15,7 @@ from corgi.base.jobs.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NO
 from corgi.base.records import Header
 from corgi.client.arguments import Duration, Headers, OwnHeaders, as_bytes, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import JobAddress, job_name, new_token
 from corgi.client.messages import Receipt
 from corgi.client.publish.call_order import Lane, lane_of
 from corgi.client.publish.direct import can_be_read_again
@@ -23,7 +24,6 @@ from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Publisher, Value
 from corgi.client.publish.timers import Timer, due_time, timer_parts
 from corgi.client.results.debouncing import submit_debounced
-from corgi.client.results.ids import JobAddress, job_name, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.names import submit_named
 from corgi.client.results.options import RequestOptions, SubmitOptions

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from corgi.base.errors import OK, CorgiError
 from corgi.base.jobs.job_results import UNFINISHED
 from corgi.base.support.backoff import Backoff
-from corgi.client.results.ids import ANY_PARTITION, ByName, JobAddress
+from corgi.client.job_ids import ANY_PARTITION, ByName, JobAddress
 from corgi.client.results.names import find_name
 from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for, info_of, route_of

@@ -11,9 +11,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs.settlements import Cause, Verdict, retry_kind, settled_kind, shown_name
 from corgi.base.jobs.trace_records import DEAD, NOTED_ENDINGS, FailedAttempt
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, topic_name
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.trace.history import HistoryRecord, Settlement, TraceNote, read_history
 from corgi.client.trace.model import Kind, TraceEvent, TracePlace
 from corgi.client.trace.records import RECORDS, EventStart, follow_records, stored_records

@@ -10,12 +10,12 @@ from contextlib import AsyncExitStack, aclosing
 from datetime import datetime
 from typing import Literal
 
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import moment, start_at
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message
 from corgi.client.tasks import start_task
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.trace_messages import ReadEvents, ReadEventsReply

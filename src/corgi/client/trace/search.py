@@ -7,10 +7,10 @@ from datetime import datetime
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, as_bytes, between
 from corgi.client.messages import Message, TopicDescription
 from corgi.client.pages import Load, Page, PageBudget, bad_cursor, numbers_in
+from corgi.client.topics.api import Topics
 from corgi.client.trace.finder import Finder, Hit, check_partition, requests_for
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell

@@ -11,10 +11,10 @@ from corgi.base.ids import Offset
 from corgi.base.jobs.job_results import FIRST_OFFSET, TOKEN, offset_in, token_of
 from corgi.client.arguments import OFFSET_MAX, Duration, between, topic_name
 from corgi.client.core.routing import TopicRoute
+from corgi.client.job_ids import JobAddress, is_submitted, parse_id
 from corgi.client.messages import Message, size_of
 from corgi.client.pages import Load, Page, PageBudget
 from corgi.client.publish.timers import timer_id, timer_parts
-from corgi.client.results.ids import JobAddress, is_submitted, parse_id
 from corgi.client.results.job import known_address
 from corgi.client.results.watch import ask_about
 from corgi.client.trace.finder import Finder, Hit, ask_leader, bounded, check_partition, parse_cursor, requests_for

@@ -8,7 +8,7 @@ Invariant: a call that raises a refusal has no unfinished write.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
@@ -102,7 +102,7 @@ def write_call[**P, T](function: Callable[P, Coroutine[Any, Any, T]]) -> Callabl
     return run
 
 
-async def gather_writes[T](steps: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_writes[T](steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run steps of the current call concurrently. The first error is raised only after all of them have ended."""
     call = current_call()
     tasks = [start_task(step) for step in steps]

@@ -8,9 +8,9 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.store import HandlerFailedError, LocalUnit, StoreTroubleError
+from corgi.client.topics.api import Topics
 from queue_transaction_support import OpenTransaction
 
 

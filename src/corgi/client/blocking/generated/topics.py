@@ -1,18 +1,18 @@
-"""Generated from ``corgi.client.admin.topics``. Do not edit; run ``make docs ARGS=--write``."""
+"""Generated from ``corgi.client.topics.api``. Do not edit; run ``make docs ARGS=--write``."""
 
 import builtins
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Unpack
 
 from corgi.base.topics.topic_kinds import TopicKind
-from corgi.client.admin.generated_settings import TopicSettings
-from corgi.client.admin.stored_sizes import StoredSize
-from corgi.client.admin.topics import Fetched, _Messages
-from corgi.client.admin.topics import Topics as AsyncTopics
 from corgi.client.arguments import Duration, Time
 from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.messages import NodeDescription, TopicDescription
+from corgi.client.topics.api import Fetched, _Messages
+from corgi.client.topics.api import Topics as AsyncTopics
+from corgi.client.topics.generated_settings import TopicSettings
+from corgi.client.topics.stored_sizes import StoredSize
 
 
 class Topics:

@@ -13,9 +13,9 @@ from typing import Protocol, runtime_checkable
 
 from corgi.base.errors import CorgiError
 from corgi.base.mirroring import handover, mirrors
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import AssignedUnit
 from corgi.client.consume.store import NOT_BEGUN, EarlierOffset, HistoryStore, LocalUnit, Store
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Cursors, CursorsReply

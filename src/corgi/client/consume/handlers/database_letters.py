@@ -15,12 +15,12 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs.dead_letters import OFFSET, PARTITION
 from corgi.base.support.offset_ranges import contains
 from corgi.base.topics.part_names import dead_topic
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.dead_letters import DeadLetterWriter, number_in
 from corgi.client.consume.delivered import AssignedUnit, Delivered, message_fields
 from corgi.client.consume.replay import replay
 from corgi.client.consume.store import LocalUnit, Store
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.letter_cursors import letter_cursors
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

@@ -28,7 +28,6 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.base.limits import MIB
-from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration
 from corgi.client.consume.delivered import (
     AssignedUnit,
@@ -53,6 +52,7 @@ from corgi.client.consume.store import NOT_BEGUN, ExactStore, HandlerFailedError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
 from corgi.client.tasks import start_task
+from corgi.client.topics.api import Topics
 from corgi.client.trace_context import follow_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

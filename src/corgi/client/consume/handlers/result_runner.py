@@ -20,7 +20,7 @@ from corgi.client.consume.result_records import result_record
 from corgi.client.consume.retry_policy import Rejected, error_text
 from corgi.client.consume.source import Source
 from corgi.client.core.routing import TopicRoute
-from corgi.client.results.ids import hiding_token
+from corgi.client.job_ids import hiding_token
 from corgi.client.transport.shell import Shell
 from corgi.client.values.supplements import supplement_of, with_supplement
 

@@ -9,8 +9,8 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.retry_policy import Rejected, RetryPolicy
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
+from corgi.client.journals.journal import Journal
 
 HANDLED = "its caller has already handled its failure, so it must not run again; drop this dead letter"
 

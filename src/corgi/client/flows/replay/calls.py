@@ -10,13 +10,13 @@ import msgspec
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.base.jobs.job_results import State
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.children import Call, Child, Children, report_of
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.flow import Flow, Operation
 from corgi.client.flows.replay.generated import replayed_value
 from corgi.client.flows.replay.turns import Wait
-from corgi.client.results.ids import parse_id
+from corgi.client.job_ids import parse_id
+from corgi.client.journals.journal import Journal
 from corgi.client.results.job import JobFailed
 from corgi.client.results.watch import JobWatch
 

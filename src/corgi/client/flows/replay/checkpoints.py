@@ -32,7 +32,7 @@ from corgi.client.flows.replay.step_work import InThread
 from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.tries import NO_OPTIONS, StepOptions, Tries
 from corgi.client.flows.replay.unawaited import refuse_dropped
-from corgi.client.flows.requests import check_size
+from corgi.client.journals.requests import check_size
 from corgi.client.value_types import ValueType
 from corgi.client.values.supplements import supplement_of
 

@@ -15,16 +15,16 @@ from corgi.base.records import RecordFields
 from corgi.client.consume.delivered import Delivered
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.arguments import encode_fields, sorted_arguments, stored_positions
 from corgi.client.flows.replay.callers import CALLERS, callers_header, callers_of
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.following import following
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.submissions import Submission
+from corgi.client.job_ids import JobAddress
+from corgi.client.journals.journal import Journal
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
-from corgi.client.results.ids import JobAddress
 from corgi.client.results.submitting import route_with_results
 from corgi.client.results.watch import JobWatch, Report, outlast_outage
 from corgi.client.trace_context import with_current_trace

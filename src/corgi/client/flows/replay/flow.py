@@ -30,7 +30,7 @@ from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_f
 from corgi.client.flows.replay.lingering import LINGER_S
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
 from corgi.client.flows.replay.turns import Turns, Wait
-from corgi.client.flows.requests import step_name
+from corgi.client.journals.requests import step_name
 from corgi.client.tasks import start_task
 from corgi.client.values.supplements import supplemented
 

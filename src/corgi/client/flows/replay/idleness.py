@@ -17,10 +17,10 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.consume.retry_policy import Waiting
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.lingering import LINGER_S
 from corgi.client.flows.replay.turns import Turns
+from corgi.client.journals.journal import Journal
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 RECHECK_S = 86_400.0  # after which a caller checks that its children still exist; no notice reports a deleted topic

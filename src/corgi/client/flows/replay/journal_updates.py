@@ -19,9 +19,9 @@ from corgi.base.limits import KIB, MIB
 from corgi.base.support.backoff import Backoff
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.lingering import Lingering
 from corgi.client.flows.replay.submissions import Submissions
+from corgi.client.journals.journal import Journal
 from corgi.client.results.watch import RETRY_S, is_outage, outlast_outage
 from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for, route_of

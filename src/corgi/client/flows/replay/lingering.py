@@ -13,8 +13,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs.flows import ARRIVALS, FORMAT, Entry
 from corgi.client.consume.delivered import Delivered
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.gathering import Gathering
+from corgi.client.journals.journal import Journal
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.flow_messages import FLOWS_MAX, FlowUpdate, UpdateFlows, UpdateFlowsReply

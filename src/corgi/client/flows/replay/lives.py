@@ -11,10 +11,10 @@ from corgi.base.jobs.declarations import ARGUMENT_TYPE
 from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.base.jobs.job_results import SUPPLEMENT, supplement_in
 from corgi.client.consume.retry_policy import Waiting
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.flow import Flow
-from corgi.client.flows.requests import check_size
+from corgi.client.journals.journal import Journal
+from corgi.client.journals.requests import check_size
 from corgi.client.messages import Message
 
 

@@ -6,8 +6,8 @@ from corgi.base.errors import CorgiError
 from corgi.client.flows.replay import tries
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.flow import Flow
+from corgi.client.job_ids import job_name, parse_id
 from corgi.client.results import names
-from corgi.client.results.ids import job_name, parse_id
 from corgi.client.results.watch import outlast_outage
 from corgi.client.value_types import ValueType
 

@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs.flows import Entry
 from corgi.client.consume.delivered import Delivered, location
 from corgi.client.consume.retry_policy import Waiting
-from corgi.client.flows.journal import Journal
+from corgi.client.journals.journal import Journal
 
 logger = logging.getLogger("corgi.client")
 WAIT_S_MAX = 86_400.0  # from the patch's entry

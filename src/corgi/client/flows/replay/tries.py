@@ -16,7 +16,7 @@ from corgi.client.flows.replay.generated import replayed_value
 from corgi.client.flows.replay.stored_errors import decode_error, encode_error
 from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.turns import Wait
-from corgi.client.flows.requests import check_size
+from corgi.client.journals.requests import check_size
 from corgi.client.value_types import ValueType
 from corgi.client.values.supplements import supplement_of
 

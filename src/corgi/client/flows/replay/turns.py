@@ -21,9 +21,9 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from corgi.base.jobs.flows import Entry
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.branches import Branch, Branches
 from corgi.client.flows.replay.shapes import Shape, shape_of, timeouts_of
+from corgi.client.journals.journal import Journal
 
 QUIET_ITERATIONS = 5  # of the event loop; the end of a task reaches the one that has gathered it within fewer
 RESTLESS_ITERATIONS = 100  # after which the turns continue beside a branch that never pauses

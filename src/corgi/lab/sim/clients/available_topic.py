@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 from corgi.base.ids import NodeId
 from corgi.base.records import decode_batch
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.core.batch import Outcome
+from corgi.client.topics.api import Topics
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine
 from corgi.lab.sim.clients.queue_context import repeat

@@ -20,10 +20,10 @@ from corgi.broker.queues.dispatch import scanner
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.jobs import Cancellation, Jobs
 from corgi.client.admin.queues import Queues
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.publish.publishing import Publisher
+from corgi.client.topics.api import Topics
 from corgi.lab.sim.clients.machines import Machine, Program
 from corgi.lab.sim.clients.queue_context import RETRY_S, QueueContext, repeat
 from corgi.lab.sim.clients.queue_workers import ENDS

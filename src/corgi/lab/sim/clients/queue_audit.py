@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from corgi.base.errors import CorgiError
 from corgi.base.topics.part_names import dead_topic
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
+from corgi.client.topics.api import Topics
 from corgi.client.trace.traces import Traces
 from corgi.lab.history.model import EXACTLY_ONCE, HANDLING_DONE
 from corgi.lab.sim.checks.queues import MessageId, Traced

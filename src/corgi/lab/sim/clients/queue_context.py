@@ -7,9 +7,9 @@ from math import inf
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.client.admin.generated_settings import TopicSettings
-from corgi.client.admin.topics import Topics
 from corgi.client.core.queue_workers import WorkerSpec
+from corgi.client.topics.api import Topics
+from corgi.client.topics.generated_settings import TopicSettings
 from corgi.core.state.queues.settled import Settled
 from corgi.lab.history.model import EXACTLY_ONCE
 from corgi.lab.sim.checks.queue_leases import LeaseCheck

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from random import Random
 
-from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.topics.generated_settings import TopicSettings
 from corgi.lab.sim.world import World
 
 RETENTION = "retention"  # by size or age, short enough to overtake slow workers

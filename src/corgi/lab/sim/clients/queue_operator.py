@@ -10,8 +10,8 @@ from corgi.base.topics import partitioners
 from corgi.base.topics.partitioners import partition_of
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.queues import Queues
-from corgi.client.admin.topics import Topics
 from corgi.client.core.links import Answer
+from corgi.client.topics.api import Topics
 from corgi.lab.sim.checks.queues import Purge, Reset
 from corgi.lab.sim.clients import queue_features as features
 from corgi.lab.sim.clients.machines import Machine

@@ -17,9 +17,9 @@ from typing import ClassVar, NamedTuple, override
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields, encode_batch, restamped
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.messages import Message
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.lab.sim.checks.compacted_log import COMMITTED, CompactedLog, table_of
 from corgi.lab.sim.checks.true_time import Deadline, Kind

@@ -14,7 +14,7 @@ from corgi.base.cluster.command import Buffer, Command, CommandKind, iter_comman
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot, TopicId, origin_node
 from corgi.broker.consumers.terms import Term
-from corgi.client.admin.topics import Topics
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for
 from corgi.core.state.commands import Owner, decode_owner
 from corgi.core.state.consumers.coordinators import kept_in

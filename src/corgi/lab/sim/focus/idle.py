@@ -21,9 +21,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.base.records import encode_batch, restamped
-from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.schedules import Schedules
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.topics.generated_settings import TopicSettings
 from corgi.client.transport.requests import ask_for
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.lab.sim.checks.true_time import AGREE_S, Deadline, Kind

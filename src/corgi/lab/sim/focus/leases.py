@@ -18,12 +18,12 @@ from typing import Any, override
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import Receiver, start_pump
 from corgi.client.consume.timed import Leases
 from corgi.client.publish.publishing import Publisher
+from corgi.client.topics.api import Topics
 from corgi.core.state.machine import Machine as StateMachine
 from corgi.lab.sim.checks.attempts import Attempts
 from corgi.lab.sim.checks.true_time import Deadline, Kind

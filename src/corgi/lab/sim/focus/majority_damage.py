@@ -20,8 +20,8 @@ from corgi.base.ids import GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB
 from corgi.base.records import encode_batch
 from corgi.broker.service.fence import Unfenced
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import info_of
 from corgi.core.state.outcomes import Outcome
 from corgi.lab.sim.clients.context import RunContext

@@ -11,8 +11,8 @@ from typing import override
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import encode_batch
-from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
+from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for, info_of
 from corgi.lab.sim.clients.context import RunContext
 from corgi.lab.sim.clients.machines import Machine

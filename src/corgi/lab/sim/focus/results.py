@@ -21,9 +21,9 @@ from corgi.base.jobs import job_results
 from corgi.base.topics.part_names import batches_name, results_name
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
+from corgi.client.job_ids import JobAddress, parse_id
 from corgi.client.messages import Message
 from corgi.client.results import batch_format
-from corgi.client.results.ids import JobAddress, parse_id
 from corgi.client.results.job import JobFailed
 from corgi.client.tasks import start_task
 from corgi.lab.sim.checks.job_outcomes import Evidence, Outcome, OutcomeLedger

@@ -16,8 +16,6 @@ from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.base.jobs.job_results import source_of
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.topics.topic_settings import ParsedSettings
-from corgi.client.admin.generated_settings import TopicSettings
-from corgi.client.admin.stored_sizes import StoredSize, measure
 from corgi.client.arguments import (
     OFFSET_MAX,
     Duration,
@@ -31,6 +29,8 @@ from corgi.client.arguments import (
     topic_name,
 )
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
+from corgi.client.topics.generated_settings import TopicSettings
+from corgi.client.topics.stored_sizes import StoredSize, measure
 from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import gather_writes, rule_out_effect, write_call
@@ -52,10 +52,10 @@ from corgi.wire.messages import (
 )
 lazy from corgi.base.topics.queue_parts import TREATMENTS, parts_of_topic
 lazy from corgi.base.topics.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
-lazy from corgi.client.admin import result_topics
-lazy from corgi.client.admin.setting_texts import setting_text
-lazy from corgi.client.admin.unused_settings import warn_of_unused_settings
 lazy from corgi.client.pages import PAGE_BYTES, Load
+lazy from corgi.client.topics import result_topics
+lazy from corgi.client.topics.setting_texts import setting_text
+lazy from corgi.client.topics.unused_settings import warn_of_unused_settings
 lazy from corgi.client.transport.dedup_ids import free_id, partition_of_id
 lazy from corgi.client.transport.fetching import FetchTarget, fetch, fetch_each
 
@@ -64,7 +64,7 @@ END, START, COMPACTED = -1, -2, -3
 OFFSETS_AT_ONCE = 500  # partitions per ListOffsets request
 READ_BYTES = 32 * 1024
 OffsetResult = tuple[int, int]  # offset, and a timestamp or a ratio in thousandths
-Numbers = list[int]  # an alias, because ``Topics.list`` shadows the builtin
+Numbers = list[int]  # an alias, because ``Topics.list`` hides the built-in
 _Messages = list[Message[bytes]]
 _Partitions = list[tuple[TopicId, int]]
 TrimEntries = list[tuple[TopicId, int, int]]

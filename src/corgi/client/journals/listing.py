@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corgi.client.arguments import as_datetime
 lazy from corgi.base.jobs import flows
 lazy from corgi.base.jobs.flows import Entry, EntryKind
-lazy from corgi.client.flows.journal import Journal
+lazy from corgi.client.journals.journal import Journal
 
 StepState = Literal[
     "succeeded", "failed", "waiting", "timed_out", "cancelled", "sent", "set_aside", "abandoned", "old", "new"

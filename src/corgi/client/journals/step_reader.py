@@ -1,9 +1,9 @@
 """The steps of one job for its successive statuses."""
 
-from corgi.client.flows.journal import Journal
-from corgi.client.flows.listing import JobStep, listed
-from corgi.client.flows.requests import read_flow
-from corgi.client.results.ids import JobAddress
+from corgi.client.job_ids import JobAddress
+from corgi.client.journals.journal import Journal
+from corgi.client.journals.listing import JobStep, listed
+from corgi.client.journals.requests import read_flow
 from corgi.client.transport.shell import Shell
 
 

@@ -4,8 +4,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.codecs import encode_undeclared
-from corgi.client.flows.journal import Journal
-from corgi.client.results.ids import JobAddress
+from corgi.client.job_ids import JobAddress
+from corgi.client.journals.journal import Journal
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.client.values.supplements import supplement_of

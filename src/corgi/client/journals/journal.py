@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
-from corgi.client.results.ids import JobAddress
+from corgi.client.job_ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 
 _OWN_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL)

@@ -1,0 +1,1 @@
+"""The journals of flows, as any holder of a job's ID reads them and sends values to them."""
