@@ -198,13 +198,35 @@ def open_segments(folder: Path, first: int = 1) -> Iterator[tuple[int, Buffer]]:
             if size == 0:
                 yield number, b""
                 continue
-            platform.advise(fd, 0, size, "SEQUENTIAL")
             with platform.scratch_memory(size) as content, memoryview(content) as view:
-                for start in range(0, size, MIB):
-                    _read_skipping_bad_blocks(fd, view[start : start + MIB], start)
+                _read_written_part(fd, view)
                 yield number, view
         finally:
             os.close(fd)
+
+
+def _read_written_part(fd: int, into: memoryview) -> None:
+    """Read a file into zeroed memory, except for the allocated space at its end that was never written.
+
+    Some file systems have reported recent data as a hole, so reading also continues until it meets a MiB of zeros.
+    """
+    written = _written_end(fd, len(into))
+    platform.advise(fd, 0, len(into), "SEQUENTIAL")
+    for start in range(0, len(into), MIB):
+        _read_skipping_bad_blocks(fd, into[start : start + MIB], start)
+        if start + MIB >= written and bytes(into[start : start + MIB]) == _ZEROS:
+            return
+
+
+def _written_end(fd: int, size: int) -> int:
+    """Return the offset from which the file has only holes, or ``size`` if the file system cannot tell."""
+    end = 0
+    try:
+        while end < size:
+            end = max(os.lseek(fd, os.lseek(fd, end, os.SEEK_DATA), os.SEEK_HOLE), end + 1)
+    except OSError as error:
+        return end if error.errno == errno.ENXIO else size
+    return size
 
 
 def _read_skipping_bad_blocks(fd: int, into: memoryview, offset: int) -> None:
