@@ -5,10 +5,12 @@ environment, folder, network namespace and standard streams. It is a child of th
 Anything else starts normally: other programs, commands in shell scripts, the children of a forked process, and a
 process whose interpreter settings would differ from the server's.
 
-A forked process cannot show a missing or slow import. Tests of start-up use the ``real_processes`` marker.
+A forked process cannot show a missing or slow import, or an error while Python destroys the modules. Tests of
+those use the ``real_processes`` marker.
 """
 
 import atexit
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -190,6 +192,28 @@ def _become(request: Mapping[str, Any], descriptors: list[int]) -> None:
         os.close(descriptor)
 
 
-if __name__ == "__main__":
+def _exit_without_teardown(outcome: list[object]) -> None:
+    """End a process that has called ``sys.exit`` with a number, before Python destroys its modules.
+
+    That would copy every page that it shares with the server, and cost as much as its start.
+    """
+    with contextlib.suppress(OSError, ValueError):  # Python then reports the stream that cannot be flushed
+        if outcome and isinstance(outcome[0], int):
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(outcome[0])
+
+
+def _main() -> None:
+    outcome: list[object] = []
+    atexit.register(_exit_without_teardown, outcome)  # the first handler runs last, after all threads have ended
     _serve(socket.socket(fileno=int(sys.argv[1])))
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    except SystemExit as ending:
+        outcome.append(ending.code)
+        raise
+
+
+if __name__ == "__main__":
+    _main()
