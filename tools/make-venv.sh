@@ -57,16 +57,51 @@ usable() {
     "$venv/bin/python" -m pip --version >/dev/null 2>&1
 }
 
-usable || create
-
 pip() {
     "$venv/bin/python" -m pip --disable-pip-version-check --quiet "$@"
 }
-printf 'Installing the pinned requirements\n'
+
 # The pins are complete. Resolving them again fails with older pips as soon as an index has a newer version of a
-# package that another one names with an extra; so nothing is resolved, and the check reports anything missing.
+# package that another one names with an extra; so nothing is resolved, and `pip check` reports anything missing.
 # No precompilation: most modules are never imported, and Python caches the others on first use.
-pip install --no-compile --require-hashes --no-deps -r requirements-dev.txt
+install_pins() {
+    pip install --no-compile --require-hashes --no-deps "$@"
+}
+
+# Print every second pin with its hashes. $1 is 0 or 1.
+half_of_pins() {
+    awk -v half="$1" '/^[A-Za-z0-9]/ { pins++ } pins % 2 == half' requirements-dev.txt
+}
+
+# pip uses one processor, so two of them fill a new environment. The second writes to a staging folder, because each
+# reads the packages that are already installed.
+install_in_parallel() {
+    prefix=$(cd "$venv" && pwd -P)
+    staging=$prefix/staging
+    mkdir "$staging"
+    half_of_pins 0 > "$staging/first.txt"
+    half_of_pins 1 > "$staging/second.txt"
+    install_pins --root "$staging" --ignore-installed --no-warn-script-location -r "$staging/second.txt" &
+    second=$!
+    status=0
+    install_pins -r "$staging/first.txt" || status=$?
+    wait "$second" || status=$?
+    [ "$status" -ne 0 ] || cp -Rlf "$staging$prefix/." "$prefix" || status=$?
+    rm -rf "$staging"
+    return "$status"
+}
+
+if usable; then
+    printf 'Updating the pinned requirements\n'
+    install_pins -r requirements-dev.txt
+else
+    create
+    printf 'Installing the pinned requirements\n'
+    install_in_parallel
+fi
+# Parallel test workers would each compile the source. A syntax error is left for them to report.
+"$venv/bin/python" -m compileall -qq -j 0 src &
 pip install --no-deps --no-build-isolation -e .
 pip check
+wait
 touch "$venv/$ready"
