@@ -5,14 +5,11 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready-$(shell pwd -P | cksum | cut -d" " -f1)
 # A test that starts nodes often waits for them, so two cores need more than two workers.
 WORKERS = 3
-long: WORKERS = 4
 PYTEST_FLAGS ?= -n $(WORKERS) --dist worksteal
 export PYTHON
 # A part of `make campaign` starts no test after this time.
 MINUTES ?= 55
 RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 --module-times=build/module-times/$@.txt
-# One process first compiles the modules, or every worker would do it.
-COMPILE_TESTS = $(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1
 # The same order of sets in every run. Only a campaign varies it.
 test check fast long integration coverage: export PYTHONHASHSEED = 1
 # Each worker and each node that tests start would compile every module again.
@@ -29,21 +26,14 @@ help: ## List the targets
 
 venv: $(READY) ## Create .venv, or bring it up to date
 
-# The checks run beside the tests.
-AWAIT_LINT = wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; exit $$tested
-
 # `make test`, `make long` and `make integration` divide the tests among them (tests/suites/test_suite_division.py).
-test: $(READY) ## Run every check, the fast tests and one real pass through each capability, in five minutes
-	@$(MAKE) --no-print-directory lint & linting=$$!; \
-	$(COMPILE_TESTS) -m "smoke or not long and not integration and not extended"; \
-	$(RUN_TESTS) -m "smoke or not long and not integration and not extended"; tested=$$?; \
-	$(AWAIT_LINT)
+test: $(READY) ## Run the fast tests and one real pass through each capability, in three minutes
+	$(RUN_TESTS) -m "smoke or not long and not integration and not extended" $(ARGS)
 
-everything: ## Run make test, long, compat and integration
-	@$(MAKE) --no-print-directory --keep-going test long compat integration
+everything: ## Run make lint, test, long, compat and integration
+	@$(MAKE) --no-print-directory --keep-going lint test long compat integration
 
 long: $(READY) ## Run the long tests, which need only Python
-	@$(COMPILE_TESTS) || true
 	$(RUN_TESTS) -m "long and not smoke and not integration and not extended" $(ARGS)
 
 integration: $(READY) ## Run the extended tests and those that need other programs, and list what to install
@@ -52,7 +42,7 @@ integration: $(READY) ## Run the extended tests and those that need other progra
 check: $(READY) ## Run every check and the fast tests, in two minutes: for each commit
 	@$(MAKE) --no-print-directory lint & linting=$$!; \
 	$(MAKE) --no-print-directory fast; tested=$$?; \
-	$(AWAIT_LINT)
+	wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; exit $$tested
 
 fast: $(READY) ## Run only the fast tests, with fewer random cases
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended" $(ARGS)

@@ -23,10 +23,11 @@ pytest_plugins = [
     "suites.requirements",
     "suites.seeds",
     "suites.selection",
+    "suites.shared_compilation",
     "virtual_time",
 ]
 
-YOUNG_OBJECTS = 20_000  # allocations between garbage collections; Python's default is 700
+YOUNG_OBJECTS = 100_000  # allocations between garbage collections, so that most tests end before the next one
 
 
 # A shell ignores SIGINT in background jobs. The commands that the tests interrupt would inherit that, so restore the

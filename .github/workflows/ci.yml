@@ -22,6 +22,7 @@ jobs:
         with:
           python-version: "3.15"
       - run: make test
+      - run: make lint
 
   long:
     runs-on: ubuntu-latest

@@ -1,5 +1,6 @@
 """Which tests run, and in which order: the markers ``long``, ``smoke`` and ``campaign``."""
 
+import functools
 import os
 import re
 from pathlib import Path
@@ -10,23 +11,46 @@ from effort import CAMPAIGN
 
 LONG_MODULE = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.long\b", re.MULTILINE)
 WITHOUT_LONG = re.compile(r"(?P<smoke>smoke or )?not long( and not \w+)*")
+ONLY_MARKED = re.compile(r"(?P<markers>long|integration or extended)( and not \w+)*")
+# The source of a module with such a test names the marker, or a helper or fixture that sets it.
+SIGNS = {
+    "long": re.compile(rb"mark\.long"),
+    "extended": re.compile(rb"mark\.extended"),
+    "integration": re.compile(rb"mark\.integration|(import|from) foreign|sql_servers|\bengine\b"),
+}
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import a module whose tests would all be deselected as long. Imports take much of `make check`."""
-    selection = WITHOUT_LONG.fullmatch(config.option.markexpr)
-    if selection is None or not collection_path.match("test_*.py"):
-        return None
-    source = collection_path.read_bytes()
-    if selection["smoke"] and b"mark.smoke" in source:
-        return None
-    return True if LONG_MODULE.search(source) else None
+    """Do not import a module whose tests would all be deselected. Each worker would pay for the import."""
+    if collection_path.match("test_*.py") and not may_select(config.option.markexpr, collection_path.read_bytes()):
+        return True
+    return None
+
+
+def may_select(expression: str, source: bytes) -> bool:
+    """Return whether the marker expression can select a test of the module with this source."""
+    if selection := WITHOUT_LONG.fullmatch(expression):
+        return not LONG_MODULE.search(source) or bool(selection["smoke"] and b"mark.smoke" in source)
+    if selection := ONLY_MARKED.fullmatch(expression):
+        return any(SIGNS[marker].search(source) for marker in selection["markers"].split(" or "))
+    return True
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     markers = {marker.name for marker in item.iter_markers()}
     if "smoke" in markers and markers & {"campaign", "extended", "integration"}:
         raise pytest.UsageError(f"{item.nodeid}: a smoke test cannot be a campaign, extended or integration test")
+    for marker in markers & SIGNS.keys():
+        if not _shows_marker(item.path, marker):
+            raise pytest.UsageError(
+                f"{item.nodeid}: its suite would not import this module, whose source does not show the marker "
+                f"{marker!r}. Add the helper that sets it to SIGNS in tests/suites/selection.py"
+            )
+
+
+@functools.cache
+def _shows_marker(module: Path, marker: str) -> bool:
+    return SIGNS[marker].search(module.read_bytes()) is not None
 
 
 @pytest.hookimpl(trylast=True)  # runs after the tests are shuffled

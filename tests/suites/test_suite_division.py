@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from _pytest.mark.expression import Expression
 
-from suites.selection import WITHOUT_LONG
+from suites.selection import may_select
 
 ROOT = Path(__file__).resolve().parents[2]
 CAPABILITIES = ["backup", "celery", "kafka client", "killed leader", "simulator", "tls", "tutorial"]
@@ -39,6 +39,17 @@ def test_each_test_belongs_to_one_target() -> None:
     assert selects("test", {"smoke", "long"})
 
 
-@pytest.mark.parametrize("target", ["test", "fast"])
-def test_quick_targets_do_not_import_long_modules(target: str) -> None:
-    assert WITHOUT_LONG.fullmatch(selection_of(target))
+@pytest.mark.parametrize(
+    ("source", "targets"),
+    [
+        (b"def test_plain(): pass", ["fast", "test"]),
+        (b"@pytest.mark.long", ["fast", "test", "long"]),
+        (b"@pytest.mark.integration('git')", ["fast", "test", "integration"]),
+        (b"pytestmark = pytest.mark.long", ["long"]),
+        (b"pytestmark = pytest.mark.long\n@pytest.mark.smoke", ["test", "long"]),
+        (b"pytestmark = [pytest.mark.long, pytest.mark.extended]", ["long", "integration"]),
+    ],
+)
+def test_targets_import_only_modules_that_may_have_their_tests(source: bytes, targets: list[str]) -> None:
+    importing = [one for one in ("fast", "test", "long", "integration") if may_select(selection_of(one), source)]
+    assert importing == targets

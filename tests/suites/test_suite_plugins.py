@@ -88,7 +88,7 @@ def run(checkout: Path, *arguments: str, **variables: str) -> tuple[dict[str, st
         "TMPDIR": str(checkout.parent / "tmp"),
         "PYTHONPATH": str(TESTS),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-        "PYTEST_PLUGINS": "pytest_randomly,suites.isolation,suites.requirements,suites.seeds,suites.selection",
+        "PYTEST_PLUGINS": "suites.isolation,suites.requirements,suites.seeds,suites.selection",
         "CORGI_CLUSTER": "127.0.0.1:1",
     }
     command = [sys.executable, "-m", "pytest", "-v", "--tb=no", *arguments]
@@ -122,7 +122,7 @@ def test_required_program_fails_and_kernel_feature_skips(checkout: Path) -> None
 def test_only_a_campaign_has_fresh_seeds(checkout: Path) -> None:
     def draws(**variables: str) -> tuple[list[str], list[str], list[str]]:
         (checkout / "examples").write_text("")
-        outcomes, output = run(checkout, "-k", "property or environment or slow", **variables)
+        outcomes, output = run(checkout, "-p", "pytest_randomly", "-k", "property or environment or slow", **variables)
         return list(outcomes), re.findall(r"randomly-seed=\d+", output), (checkout / "examples").read_text().split()
 
     tests, seed, examples = draws()
@@ -194,6 +194,23 @@ def test_broken_setup(): assert False
     _, output = run(checkout, "-p", "suites.known_issues", "-rfx")
     outcomes = {test: outcome for outcome, test in re.findall(r"^(\w+) test_sample.py::(\w+)", output, re.MULTILINE)}
     assert outcomes == {"test_open": "XFAIL", "test_fixed": "FAILED", "test_broken_setup": "FAILED"}
+
+
+def test_workers_that_collect_in_opposite_orders_agree(checkout: Path) -> None:
+    for name in ("sample", "other"):
+        record = f"import os; print({name!r}, file=open(os.environ['PYTEST_XDIST_WORKER'], 'a'), flush=True)"
+        (checkout / f"test_{name}.py").write_text(f"{record}\ndef test_one(): pass")
+    _, output = run(checkout, "-p", "suites.shared_compilation", "-p", "xdist", "-n2")
+    assert "2 passed" in output
+    imports = [(checkout / worker).read_text().split() for worker in ("gw0", "gw1")]
+    assert imports == [["other", "sample"], ["sample", "other"]]
+
+
+def test_marker_that_a_module_does_not_show_is_refused(checkout: Path) -> None:
+    (checkout / "helper.py").write_text("import pytest\nneeds_helm = pytest.mark.integration('helm')")
+    (checkout / "test_sample.py").write_text("from helper import needs_helm\n@needs_helm\ndef test_hidden(): pass")
+    with pytest.raises(AssertionError, match="test_hidden: its suite would not import this module"):
+        run(checkout)
 
 
 @pytest.mark.parametrize("workers", ["0", "2"])
