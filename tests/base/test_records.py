@@ -202,6 +202,7 @@ def test_codecs_round_trip(codec: str, size: int) -> None:
     assert bytes(decompress(codec_number(codec), compress(codec_number(codec), data), max(size, 1))) == data
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codec", [name for name in CODECS if name != "none"])
 def test_decompression_bomb_is_refused(codec: str) -> None:
     batch = encode_batch([(None, bytes(2**20), [], TIME)] * 32, codec=codec)

@@ -20,10 +20,11 @@ from corgi.cli.messages.sub import start_of
 from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 FLIGHTS = Path(__file__).resolve().parents[2] / "examples" / "data" / "flights-2013-01.csv.gz"
 
 
-@pytest.mark.long
 def test_flights_are_published_by_column_and_read_back(corgi: Shell) -> None:
     corgi("topic", "create", "flights", "--partitions", "4")
     told = corgi.json("pub", "flights", str(FLIGHTS), "--key-column", "tailnum", "--compression", "lz4")
@@ -83,7 +84,6 @@ def test_lines_are_published_as_they_come(corgi: Shell, corgi_embedded: RunningB
     assert corgi("sub", "t", "--start", "1", "--count", "1")[1] == "two\n"
 
 
-@pytest.mark.long
 def test_interrupted_pub_reports_what_was_stored(corgi: Shell) -> None:
     """This also holds while the command is waiting for input."""
     corgi("topic", "create", "t", "--partitions", "2")
@@ -100,7 +100,6 @@ def test_interrupted_pub_reports_what_was_stored(corgi: Shell) -> None:
         assert process.stderr.read() == b"published 3 messages, 0 have no acknowledgement\n"
 
 
-@pytest.mark.long
 def test_pub_interrupted_under_load_counts_every_stored_message(corgi: Shell) -> None:
     corgi("topic", "create", "t")
     feed = "import sys\nwhile True: sys.stdout.write('line\\n' * 1000)"
@@ -134,7 +133,6 @@ def test_failed_line_ends_pub_while_input_is_idle(corgi: Shell) -> None:
         assert b"[unknown-partition]" in process.stderr.read()
 
 
-@pytest.mark.long
 def test_terminal_shows_what_pub_or_sub_waits_for(corgi: Shell) -> None:
     corgi("topic", "create", "t")
 

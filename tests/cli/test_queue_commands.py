@@ -16,8 +16,9 @@ from corgi.cli.exit_codes import Exit
 from corgi.client.blocking.corgi import connect as connect_sync
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 def test_lists_mark_paused_keys(corgi: Shell) -> None:
     corgi("topic", "create", "mail", "--queues", "--partitions", "1")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
@@ -34,7 +35,6 @@ def test_lists_mark_paused_keys(corgi: Shell) -> None:
     assert corgi.json("queue", "show", "mail", "bob", "-g", "g")["paused"]
 
 
-@pytest.mark.long
 def test_jobs_are_listed_cancelled_and_run_now(corgi: Shell) -> None:
     corgi("topic", "create", "mail", "--queues", "--partitions", "1")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
@@ -56,7 +56,6 @@ def test_jobs_are_listed_cancelled_and_run_now(corgi: Shell) -> None:
     assert [job["message"]["value"] for job in ready] == ["later", "later"]
 
 
-@pytest.mark.long
 def test_retrying_jobs_are_listed_with_their_failures(corgi: Shell) -> None:
     corgi("topic", "create", "mail", "--queues", "--partitions", "1")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
@@ -101,7 +100,6 @@ def test_job_cancel_takes_all_tasks_of_a_name_and_warns(corgi: Shell) -> None:
     assert corgi.json(*command, "--task-name", "mail") == {"count": 0}
 
 
-@pytest.mark.long
 def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.queues.top.WINDOW_S", 3600.0)
     corgi("topic", "create", "inbox", "--queues")

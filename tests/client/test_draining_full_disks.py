@@ -15,7 +15,10 @@ from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 from corgi.contrib.jobs.results import ResultStore
 from corgi.contrib.jobs.workers import current_task, publish_task
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1),
+]
 
 LETTER = {"corgi-topic": b"jobs", "corgi-error": b"poison"}
 
@@ -100,7 +103,6 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
     assert await fill(lambda _: store.put(mq, "task", JOB)) > 5
 
 
-@pytest.mark.long
 async def test_waiting_next_step_does_not_delay_its_clients_retries(virtual_cluster, monkeypatch):
     async def send_retry():
         current_task.set(mock.Mock(topic="jobs", partition=0, offset=0, cancelled=False, header={"id": b"1"}.get))
@@ -174,7 +176,6 @@ async def test_deleting_empties_a_sparse_segment_after_other_commands_have_used_
     await mq.publish("orders", JOB)
 
 
-@pytest.mark.long
 async def test_burst_of_commands_blocks_no_deletion(virtual_cluster):
     mq = await connect(virtual_cluster)
     virtual_cluster.nodes.computers[1].disk.segments_max = 1000

@@ -13,7 +13,7 @@ from corgi.broker.queues import timer_purge
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 from corgi.core.state.outcomes import Outcome
 
-pytestmark = pytest.mark.virtual_cluster(nodes=1, groups=1)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=1, groups=1)]
 
 
 def overload_after(cluster, patch, commands):

@@ -115,6 +115,7 @@ async def test_outcomes_survive(servers: str, name: str, duplicate: Callable[[An
     assert list(again.errors) == [2]
 
 
+@pytest.mark.long
 @every_way
 async def test_timers_survive(servers: str, name: str, duplicate: Callable[[Any], Any]) -> None:
     async with corgi.connect(servers) as mq:

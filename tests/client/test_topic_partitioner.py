@@ -21,6 +21,7 @@ async def partitions_in(mq, topic):
     return [message.partition async for message in mq.replay(topic)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{"queues": True}, {"cleanup": "compact", "min_compaction_lag_ms": 3_600_000}])
 async def test_each_way_to_publish(mq, partitioner, settings):
     await mq.topics.create("t", partitions=PARTITIONS, partitioner=partitioner, **settings)

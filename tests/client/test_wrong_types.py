@@ -164,6 +164,7 @@ async def code_of(make: Callable[[], Any]) -> str:
     return "nothing was raised"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", CALLS)
 async def test_a_value_of_a_wrong_type_is_refused_and_does_no_harm(virtual_cluster, name: str, what: str) -> None:
     values, call = CALLS[what]

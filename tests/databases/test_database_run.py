@@ -22,6 +22,8 @@ from databases.sql_servers import SYNC_DRIVERS, backend_of, case, run_postgresql
 from effort import CAMPAIGN
 from waiting import PATIENCE_S, eventually, eventually_sync
 
+pytestmark = pytest.mark.long
+
 SQLITE, PSYCOPG, MYSQL = "sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql"
 PSYCOPG2 = "postgresql+psycopg2"
 SERVER_DRIVERS = [driver for driver in SYNC_DRIVERS if driver != SQLITE]

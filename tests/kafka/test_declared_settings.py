@@ -77,6 +77,7 @@ def change_by_sdk(client: KafkaClient, **settings: str | None) -> None:
     assert client.world.node.client().call(AlterTopic("t", config=settings)).error == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("key", "text"), CASES)
 def test_each_api_keeps_the_text_until_the_key_is_deleted(key: str, text: str) -> None:
     client = new_client()

@@ -228,6 +228,7 @@ REQUESTS = st.tuples(KEYS, st.integers(-1, 5), st.binary(max_size=40))
 FUZZED = a_world()
 
 
+@pytest.mark.long
 @settings(max_examples=cases(150))
 @given(st.lists(REQUESTS | st.binary(max_size=40), max_size=6), st.sampled_from(MECHANISMS), st.integers(0, 1))
 def test_arbitrary_bytes_never_authenticate_or_crash(

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from log_world import IDENTITY, SEGMENT_BYTES, Log, accept, state
@@ -59,6 +60,7 @@ def test_scrub_reads_a_small_segment_in_few_requests() -> None:
     assert len(reads) <= 2
 
 
+@pytest.mark.long
 @given(data=st.data())
 @settings(max_examples=cases(200), deadline=None)
 def test_scrub_finds_the_same_damage_as_a_scan(data: st.DataObject) -> None:

@@ -15,6 +15,8 @@ from corgi.mirror.plan import Selection, pattern
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
+
 DEAD = "invoices.dead.billing"
 WITHOUT_LETTERS = pattern(["invoices"], [DEAD])
 

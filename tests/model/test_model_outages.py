@@ -15,6 +15,8 @@ from model.streams import steps as streams
 from model.streams.run import StreamRun
 from model.virtual_site import _break_connections
 
+pytestmark = pytest.mark.long
+
 BEFORE_THE_CALL_MS = -1_000
 
 
@@ -74,7 +76,6 @@ def test_listing_that_is_wrong_for_a_second_fails():
         JobRun.check(LatePublish(1))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("step", [Publish(1), Publish(1, delay_s=LONG_S), PublishMany(1, "ab")])
 @pytest.mark.parametrize(("after_ms", "error"), [(BEFORE_THE_CALL_MS, "unreachable:"), (0, "timeout in doubt")])
 def test_write_of_a_caller_without_a_network(step, after_ms, error):
@@ -83,7 +84,6 @@ def test_write_of_a_caller_without_a_network(step, after_ms, error):
     assert has_line(run, f"raises {error}")
 
 
-@pytest.mark.long
 def test_outage_cancels_only_coroutines_with_a_key():
     steps = Publish(1), Publish(2, key=None), StartWorker(3), Outage("long crash"), Finish(1), Finish(2)
     run = JobRun.check(*steps, features=["keyless"])
@@ -91,7 +91,6 @@ def test_outage_cancels_only_coroutines_with_a_key():
     assert not has_line(run, "is interrupted in 2")
 
 
-@pytest.mark.long
 def test_members_join_again_after_an_outage():
     run = StreamRun.check(streams.Publish(1), streams.StartWorker(2), Outage("long crash"), streams.Finish(1))
     assert has_line(run, "is interrupted in 1")

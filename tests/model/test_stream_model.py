@@ -20,6 +20,8 @@ from model.streams.steps import (
     StopWorker,
 )
 
+pytestmark = pytest.mark.long
+
 
 def check_seed(seed, **choices):
     run = StreamRun.explore(seed, known_failures.is_triggered, **choices)
@@ -32,33 +34,28 @@ def test_short_program(seed):
     check_seed(seed, length=10, forced=["StartWorker"], without=["three_nodes", "Fault", "During"])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 14))
 def test_program(seed):
     check_seed(seed)
 
 
-@pytest.mark.long
 def test_former_leader_forgets_its_chunking_progress():
     publishing = [Publish(number) for number in range(1, 9)]
     faults = [Fault("isolate", node) for node in (1, 2, 3)]
     StreamRun.check(*publishing, *faults, features=["chunks", "three_nodes"])
 
 
-@pytest.mark.long
 def test_share_member_before_beside_and_after_a_worker():
     share = JoinShareMember()
     StreamRun.check(share, StartWorker(1), share, JoinShareMember(OUTPUTS), Publish(2), StopWorker(1), share)
 
 
-@pytest.mark.long
 def test_killed_member_is_removed_by_a_new_coordinator():
     """The nodes balance their leaders a few seconds after the restart."""
     steps = StartWorker(1), Fault("snapshot"), KillWorker(1)
     StreamRun.check(*steps, seed=5, features=["three_nodes"])
 
 
-@pytest.mark.long
 def test_partition_waits_for_its_holder_after_an_interrupted_reset():
     StreamRun.check(
         StartWorker(7),
@@ -74,7 +71,6 @@ def test_partition_waits_for_its_holder_after_an_interrupted_reset():
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("after_ms", [5, 7, 9, 11, 13])
 def test_reset_that_its_client_gives_up_moves_all_partitions_or_none(monkeypatch, after_ms):
     monkeypatch.setattr(reset_writes, "ROUND_UNITS_MAX", 1)
@@ -90,7 +86,6 @@ def test_reset_that_its_client_gives_up_moves_all_partitions_or_none(monkeypatch
     )
 
 
-@pytest.mark.long
 def test_new_filter_keeps_acknowledgements_above_the_committed_offset():
     StreamRun.check(
         StartWorker(24, order="none"),
@@ -103,7 +98,6 @@ def test_new_filter_keeps_acknowledgements_above_the_committed_offset():
     )
 
 
-@pytest.mark.long
 def test_reset_whose_reply_is_lost():
     StreamRun.check(
         Fault(kind="full disk", node=2),
@@ -165,13 +159,11 @@ def test_member_starts_a_message_before_it_hears_of_a_reset():
     )
 
 
-@pytest.mark.long
 def test_member_that_stops_during_a_power_cut_stays_until_its_session_ends():
     steps = StartWorker(1), StartWorker(5), During(StopWorker(5), Fault("power"), after_ms=1)
     StreamRun.check(*steps, seed=5130, features=["slices"])
 
 
-@pytest.mark.long
 def test_rebalance_waits_for_a_heartbeat_after_the_coordinator_has_moved():
     StreamRun.check(
         Publish(number=1, keys="aca", partitions=(2, 1, 0), how="commit"),

@@ -435,6 +435,7 @@ def variables(secret: Path, external: str = "", **keys: str) -> dict[str, str]:
     return {f"CORGI_{key.upper()}": value for key, value in found.items()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("keys", "cause"),
     [

@@ -198,7 +198,6 @@ CURRENT = {"default": Options(), "short": Options(short=True)}
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)
-@pytest.mark.smoke("simulator")
 def test_formerly_failing_seed_passes(seed: str) -> None:
     number, _, how = seed.partition("+")
     if how in FOCUSES:
@@ -297,6 +296,7 @@ OF_QUEUES = (
 )
 
 
+@pytest.mark.smoke("simulator")
 def test_queues_pass() -> None:
     options = Options(groups=False, transactions=False, classic=False, queues=True, short=True)
     run_until_met(OF_QUEUES, first=601, least=10, most=40, options=options)

@@ -73,6 +73,7 @@ def compare(world, chance):
     assert entry.base_offset <= first.offset < entry.end_offset
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("filtered", [False, True])
 @pytest.mark.parametrize("seed", range(cases(12)))
 def test_chunks_change_nothing_that_readers_see(seed, filtered, monkeypatch):

@@ -337,6 +337,7 @@ def restored(machine: Machine) -> Machine:
     return twin
 
 
+@pytest.mark.long
 @given(st.integers(0, 2**32))
 def test_compaction_matches_a_model(seed: int) -> None:
     """Check these properties for any order of appends and compactions.

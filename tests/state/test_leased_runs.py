@@ -63,6 +63,7 @@ def random_settlement(chance):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_runs_equal_single_messages_at_both_levels(seed, monkeypatch):
     chance = random.Random(seed)

@@ -46,6 +46,7 @@ def transfer(driver: RestartingDriver, *, to_kafka: bool) -> str:
     return driver.code(CommandKind.OWNER, encode_owner(Owner(*KEY, 1, "m", beside_pending=to_kafka)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_last_written_of_the_committed_offsets_wins(seed: int) -> None:
     """Compare with a log of all writes, in which a deletion removes everything before it."""

@@ -60,6 +60,7 @@ class Queue(RestartingDriver):
         return set(self.machine.visible_set(group, self.log).open_in(self.log.start, self.log.end))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(12)))
 def test_each_group_waits_for_exactly_its_committed_jobs(seed, monkeypatch):
     monkeypatch.setattr(queue_transaction_snapshot, "BOUNDS_MAX", 2)

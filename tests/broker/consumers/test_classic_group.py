@@ -468,6 +468,7 @@ REJOINED_WITHOUT_INSTANCE = [
 ]  # fmt: skip
 
 
+@pytest.mark.long
 @settings(max_examples=cases(200))
 @given(STEPS())
 @example(REJOINED_WITHOUT_INSTANCE)

@@ -104,6 +104,7 @@ def test_equal_loads_give_equal_counts(nodes: int) -> None:
     assert max(counts.values()) - min(counts.values()) <= 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_rules_hold_and_the_result_is_stable(seed: int) -> None:
     chance = random.Random(seed)
@@ -157,6 +158,7 @@ def daily_changes(pattern: Pattern, seed: int, figure: str = "peak") -> list[int
     return changes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(2)))
 @pytest.mark.parametrize("name", PATTERNS)
 def test_changes_end_after_the_first_cycle(name: str, seed: int) -> None:

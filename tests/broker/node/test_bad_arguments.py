@@ -33,6 +33,7 @@ GOOD: list[tuple[m.WireMessage, dict[str, tuple[int, ...]]]] = [
 CASES = [(message, field, value) for message, fields in GOOD for field, values in fields.items() for value in values]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("message", "field", "value"), CASES, ids=[f"{type(c[0]).__name__}.{c[1]}={c[2]}" for c in CASES]
 )
@@ -121,6 +122,7 @@ REQUESTS = st.one_of(
 )
 
 
+@pytest.mark.long
 @example([(m.Subscribe(0, TopicId(16), 0, Offset(1), 1), b""), (m.Unsubscribe(0), b"")])
 @given(st.lists(st.tuples(REQUESTS, st.sampled_from([b"", BATCH, b"x" * 61, b"\xff" * 200])), max_size=12))
 def test_arbitrary_requests_get_one_reply_and_stop_no_node(asked: list[tuple[m.WireMessage, bytes]]) -> None:

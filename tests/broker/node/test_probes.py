@@ -1,11 +1,15 @@
 """Readiness and the safe-to-stop check. A node and the SDK must give the same verdict."""
 
+import pytest
+
 from corgi.base.cluster.stop_check import LAG_SLOTS_MAX
 from corgi.base.ids import NodeId
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.client.admin.stop_check import StopCheck, check_stop
 from corgi.server.config import check
 from memory_cluster import Cluster
+
+pytestmark = pytest.mark.long
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 

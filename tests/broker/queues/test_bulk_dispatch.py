@@ -147,6 +147,7 @@ def release_each(leases: Leases, offsets: Iterable[Offset], client: object) -> t
     return emptied, others
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_bulk_steps_equal_the_general_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "BUCKET_BITS", (10, 4)[seed % 2])
@@ -266,6 +267,7 @@ def test_lookup_tests_only_messages_that_may_be_settled(monkeypatch: pytest.Monk
     assert tested == [0, 2, 4]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("depth", [3, 10])
 def test_work_per_job_of_a_backlog_with_many_keys(depth: int) -> None:
     """Count executed lines too: calls miss the loops, and bytecodes differ between versions of Python."""

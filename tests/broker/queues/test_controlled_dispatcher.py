@@ -11,6 +11,7 @@ from corgi.broker.queues.rate_shares import shares_of
 from effort import cases
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_limits_hold_and_every_message_is_delivered(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ready_queues, "UNPACKED_MIN", seed % 2 * 500)

@@ -285,6 +285,7 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
             partition.dispatch._queues.rescan(offset)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)

@@ -16,6 +16,8 @@ from corgi.wire.messages import AlterTopic, TopicReply
 from queue_transaction_support import OpenTransaction, aborted
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 PAID = {"type": "paid"}
 ROUND_S = 0.2  # in virtual time; shorter than the periodic check, so that a missing wake-up shows
 
@@ -468,7 +470,6 @@ async def test_a_reset_that_overtakes_an_examination_delivers_only_matches(mq, m
     assert await consume(mq) == ["paid"]
 
 
-@pytest.mark.long
 async def test_filter_is_applied_at_once_after_a_dispatcher_was_rebuilt(mq, virtual_cluster):
     await mq.groups.set_filter("mail", "orders", PAID)
     for _ in range(2):  # a periodic check can follow only one of them

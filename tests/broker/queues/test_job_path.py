@@ -11,6 +11,8 @@ from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import SettleMessages, Work, WorkEnded
 
+pytestmark = pytest.mark.long
+
 
 def send(world: QueueCluster, message: Any, payload: bytes = b"") -> None:
     """Pass a request to the leader, and let it finish without any time passing."""

@@ -7,6 +7,8 @@ import pytest
 import corgi
 from results_support import GROUP, TOPIC, connected, failure_of
 
+pytestmark = pytest.mark.long
+
 PROTECTED = {"queue_dead_letters": True, "queue_dead_letters_before_start": True}
 DECLARED = {"results": {}, "cleanup": {"results": None, "cleanup": "settled", "cleanup_groups": [GROUP]}}
 CHECKS_S = 30  # in virtual time

@@ -10,6 +10,8 @@ from corgi.broker.queues.shares.sessions import ACCEPT
 from corgi.broker.service.group_settings import LOCK
 from corgi.wire.queue_messages import ControlQueues
 
+pytestmark = pytest.mark.long
+
 NEXT = dict.fromkeys(range(4, 6), 1)
 
 

@@ -18,6 +18,8 @@ from memory_cluster import event
 from virtual_cluster import VirtualCluster
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 OLD_LEVELS = [1, 4, 10]
 
 

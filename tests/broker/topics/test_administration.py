@@ -388,6 +388,7 @@ def test_leader_with_stale_metadata_closes_nothing(world: AdministrationFixture)
     assert world.sent(CLOSE) == []
 
 
+@pytest.mark.long
 def test_a_large_topic_is_opened_in_pieces(world: AdministrationFixture) -> None:
     answers = ask(world.nodes[0], CreateTopic("orders", 10_000))
     world.settle()
@@ -450,6 +451,7 @@ STEP = st.one_of(
 )
 
 
+@pytest.mark.long
 @given(st.lists(STEP, max_size=60))
 def test_all_requests_are_answered_and_groups_converge_under_faults(steps: list[tuple[str, int, str, int]]) -> None:
     """Mix requests at both nodes, leader changes, stalled groups, lagging nodes and lost commands."""

@@ -246,6 +246,7 @@ def test_aborted_batch_that_contains_the_log_start_is_removed() -> None:
     assert part.offsets() == [3]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(cases(15)))
 def test_chunks_are_compacted_like_single_batches(seed: int) -> None:
     single, chunked, merges = Partition(), Partition(), Random(-seed)
@@ -262,6 +263,7 @@ def test_chunks_are_compacted_like_single_batches(seed: int) -> None:
     assert any(entry.chunk for entry in map(chunked.log.entry, range(chunked.log.count)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("committed", "raw"), [(True, False), (False, False), (True, True)])
 @pytest.mark.parametrize("seed", range(cases(5)))
 def test_chunks_hide_the_same_batches_as_single_ones(seed: int, committed: bool, raw: bool) -> None:

@@ -8,6 +8,8 @@ from steering_support import G, fail_over, jobs_in, kinds_of, topic_with
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.service.tasks import NoClient
 
+pytestmark = pytest.mark.long
+
 
 async def counts(mq, topic):
     stats = await mq.queues.stats(topic, **G)

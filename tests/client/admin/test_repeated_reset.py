@@ -18,7 +18,7 @@ from corgi.core.state.delays import dedup
 from corgi.wire.group_messages import ResetGroup
 from fake_connection import Connection
 
-pytestmark = pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])]
 
 NON_MEMBER = Committer("g", "", "", -1)
 
@@ -274,7 +274,6 @@ async def test_timed_out_reset_does_not_undo_a_later_deletion(virtual_cluster, m
         assert len(await consume(mq)) == 4
 
 
-@pytest.mark.long
 async def test_reset_covers_more_than_a_thousand_partitions(virtual_cluster, queues):
     async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("t", partitions=1_001, queues=queues)

@@ -51,6 +51,7 @@ def test_each_call_is_documented():
     assert not [name for name in CALLS if f"`{name}`" not in page]
 
 
+@pytest.mark.long
 @each_call
 def test_refusal_changes_nothing(name):
     case = CALLS[name]

@@ -36,6 +36,7 @@ async def test_list_during_a_failover_has_the_newest_topic(virtual_cluster, mq):
     assert await names(mq) == ["x"]
 
 
+@pytest.mark.long
 @pytest.mark.virtual_cluster(nodes=3)
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 async def test_list_without_a_majority_does_not_wait(virtual_cluster, mq, fault):

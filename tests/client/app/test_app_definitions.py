@@ -190,6 +190,7 @@ async def test_direct_call_runs_here():
         describe()
 
 
+@pytest.mark.long
 def test_import_opens_no_socket_and_starts_no_thread():
     program = """
 import sys, threading

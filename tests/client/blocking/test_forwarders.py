@@ -20,6 +20,7 @@ def test_generated_files_are_current() -> None:
     assert list(forwarders.outdated()) == [], "run: make docs ARGS=--write"
 
 
+@pytest.mark.long
 def test_edited_missing_and_stray_files_are_outdated(tmp_path: Path) -> None:
     folder = shutil.copytree(forwarders.FOLDER, tmp_path / "generated")
     jobs = folder / "jobs.py"

@@ -10,6 +10,8 @@ from corgi.broker.consumers.owners import Owners
 from corgi.client.consume.partitions.start_offsets import StartOffsets
 from queue_transaction_support import OpenTransaction
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 3
 NEW = [(0, b"new"), (1, b"new"), (2, b"new")]
 
@@ -134,7 +136,6 @@ async def test_lag_of_a_stopped_group_includes_added_partitions(mq, name, option
     assert (await mq.groups.describe(name)).lag == PARTITIONS
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "settings", [{}, pytest.param({"replicas": 3}, marks=pytest.mark.virtual_cluster(nodes=5, groups=5))]
 )

@@ -122,6 +122,7 @@ async def yields(_):
     yield corgi.Message(topic="out", value=b"x")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("handler", [returns_a_message, waits_and_returns_a_list, returns_a_pair, yields])
 @pytest.mark.parametrize(("kind", "run"), [("stream", "run"), ("jobs", "run"), ("jobs", "run_batches")])
 async def test_returned_results_end_a_run_that_would_drop_them(mq, name, handler, kind, run):

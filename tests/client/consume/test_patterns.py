@@ -10,6 +10,8 @@ import corgi
 from corgi.client.consume import patterns
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 both_kinds = pytest.mark.parametrize("kind", ["stream", "events"])
 
 

@@ -18,6 +18,8 @@ from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.trace_context import current_trace
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 CLIENT = str(Path(corgi.__file__).parent / "client")
 BEHAVIOURS = ["quick"] * 12 + ["wait", "fail once", "fail", "ack", "reject", "retry once", "cancel itself", "traced"]
 TRACE = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -206,7 +208,6 @@ async def test_prefetch_counts_every_start_of_a_run(mq, monkeypatch):
     assert (await run).handled == sum(counts) == jobs
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("keys", [0, 3])
 @pytest.mark.parametrize("ending", ["stop", "cancel", "fault", "deletion"])
 async def test_ended_run_is_freed(real_mq, ending, keys, caplog):

@@ -1,5 +1,6 @@
 """Parked keys and their notes, against a consumer that remembers every finished offset."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -60,6 +61,7 @@ class Consumer:
         )
 
 
+@pytest.mark.long
 @given(
     st.lists(st.sampled_from([b"a", b"a", b"b", b"c", None]), min_size=20, max_size=40),
     st.lists(

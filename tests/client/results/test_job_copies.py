@@ -17,6 +17,8 @@ from corgi.testing.embedded import Broker
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
 CLEANUP_S = 15
 on_every_topic = pytest.mark.parametrize("settings", [{}, SETTLED], ids=["kept", "cleaned"])
@@ -377,7 +379,6 @@ async def test_id_ignores_another_message_at_its_offset(virtual_cluster, either_
     assert [await state_of(one) for one in handles] == ["deleted", "result_expired" if settings else "deleted"]
 
 
-@pytest.mark.long
 async def test_job_that_a_restore_has_lost_gets_no_other_ending(real_mq, servers, tmp_path):
     await real_mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, results="1h")
     kept = await real_mq.submit(TOPIC, b"kept")
@@ -433,7 +434,6 @@ async def test_jobs_with_one_offset_in_one_request(virtual_cluster, order):
     assert [one.state for one in failures] == ["deleted", "dead"][::order]
 
 
-@pytest.mark.long
 async def test_job_follows_a_retry_without_rights_on_its_group():
     login = {"password": "the password of an operator"}
     async with (
@@ -449,7 +449,6 @@ async def test_job_follows_a_retry_without_rights_on_its_group():
         assert await state_of(job) == "ready"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"compression_type": "gzip", "enable_idempotence": True}])
 async def test_kafka_producer_can_pass_headers_on(options):
     async with Broker(groups=1, kafka=True) as broker, corgi.connect(broker.servers) as mq:
@@ -463,7 +462,6 @@ async def test_kafka_producer_can_pass_headers_on(options):
         assert [dict(one.headers) for one in await stored(mq, TOPIC)][1:] == [{"tenant": b"shop"}] * 2
 
 
-@pytest.mark.long
 async def test_kafka_consumer_does_not_receive_the_copy_for_another_group():
     async with Broker(groups=1, kafka=True) as broker, corgi.connect(broker.servers) as mq:
         await mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, **SETTLED)

@@ -11,6 +11,8 @@ from corgi.base.jobs.job_results import RESULT_BYTES_MAX
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, working
 from suites.known_issues import expect
 
+pytestmark = pytest.mark.long
+
 
 async def test_another_client_resumes_a_job(virtual_cluster):
     mq = await connected(virtual_cluster, partitions=3)

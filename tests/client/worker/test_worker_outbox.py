@@ -45,6 +45,7 @@ async def work(cluster, outbox, body):
         await function_of(Idle(outbox, body, cluster.servers), plan())(mq)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_async", "options"), [(True, None), (False, None), (False, {"compression": "lz4"})])
 async def test_relay_sends_to_the_cluster_of_the_worker(corgi_embedded, engine, monkeypatch, is_async, options):
     async def body(mail):

@@ -82,6 +82,7 @@ def command(virtual_cluster, monkeypatch):
     return Command(monkeypatch)
 
 
+@pytest.mark.long
 async def test_restarts_back_off_until_a_process_lasts(command):
     await command.start()
     for lifetime_s in [0] * 8 + [40]:

@@ -90,6 +90,7 @@ def strong_reference(task):
 KEEPING = list(product(["without a wait", "before a wait", "after a wait"], [strong_reference, weakref.ref]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("way", "when", "keep"), cases(KEEPING, ["after a wait", strong_reference]))
 async def test_late_cancellation_hits_no_other_attempt(mq, way, when, keep):
     kept, finished = [], []
@@ -111,6 +112,7 @@ async def test_late_cancellation_hits_no_other_attempt(mq, way, when, keep):
     assert (totals.handled, totals.failed) == (JOBS, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attempts", [1, 5])
 @pytest.mark.parametrize("output", ["colocated", "elsewhere"])
 @pytest.mark.parametrize("kind", ["jobs", "events"])

@@ -31,6 +31,7 @@ async def with_messages(cluster, *, queues):
     return mq
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("queues", [False, True])
 @pytest.mark.parametrize("call", ["run", "run_batches"])
 @pytest.mark.parametrize("error", [Unusual(), GeneratorExit(), BaseExceptionGroup("", [Unusual()])], ids=repr)
@@ -42,6 +43,7 @@ async def test_any_exception_fails_the_attempt(virtual_cluster, queues, call, er
     assert (await getattr(mq, call)(handle, TOPIC, **ONCE)).dead == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("queues", [False, True])
 @pytest.mark.parametrize(
     "result",

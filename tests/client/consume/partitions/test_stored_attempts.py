@@ -16,6 +16,8 @@ from corgi.client.core.parked_keys import PARKED_MAX
 from suites.known_issues import expect
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 
 async def iterate(mq, handler, topic, *, stop, semantics="at_least_once", **options):
     async def consume():
@@ -294,7 +296,6 @@ async def test_checkpoint_covers_no_parked_message(mq, name, small_limits):
     assert unit.lag >= 100
 
 
-@pytest.mark.long
 async def test_results_are_not_repeated_when_ranges_fill_the_checkpoint(mq, name):
     """After the rewind for "a", the stored ranges and those between the followers of "b" exceed their limit."""
     await mq.topics.create(name, partitions=1)
