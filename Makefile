@@ -104,7 +104,7 @@ wheels: $(READY) ## Check that every pinned package has wheels for Linux on x86-
 seed-search: $(READY) ## Run the simulator and the model with fresh seeds, and list those that fail: make seed-search ARGS="--minutes 30"
 	$(BIN)/python -m tools.seed_search $(ARGS)
 
-release-checks: $(READY) ## Run or continue the four hours of checks before a release: make release-checks ARGS=--status
+release-checks: $(READY) ## Run or continue the three hours of checks before a release: make release-checks ARGS=--status
 	$(BIN)/python -m tools.release_checks $(ARGS)
 
 release: $(READY) ## Set the version, or build, test and date a release: make release ARGS="start 1.2.0", ARGS=finish

@@ -17,13 +17,6 @@ def test_missing_folder_fails(tmp_path):
     assert fault_programs.main(tmp_path / "absent") == 1
 
 
-def test_only_an_outdated_program_runs_its_control(tmp_path):
-    for name in (*fault_programs.OUTDATED, "current-fault"):
-        program = tmp_path / f"{name}.py"
-        program.write_text("import sys; assert '--control' in sys.argv")
-        assert fault_programs.passes(program) == (name in fault_programs.OUTDATED)
-
-
 def test_program_that_hangs_fails(tmp_path, monkeypatch):
     monkeypatch.setattr(fault_programs, "LIMIT_S", 0.0)
     (tmp_path / "hanging-fault.py").write_text("import signal; signal.pause()")

@@ -2,13 +2,14 @@
 
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 from tools import lowest, release_checks
 from tools.lock import ROOT
-from tools.release_checks import Check
+from tools.release_checks import Check, Lane
+
+from waiting import PATIENCE_S
 
 FIRST = "0000000a"
 SECOND = "0000000b"
@@ -199,20 +200,33 @@ def test_change_during_a_check_records_nothing(checkout, change):
 
 
 def test_interrupted_check_runs_again(checkout, monkeypatch):
-    wait = subprocess.Popen.wait
-    waits = []
+    pause = release_checks._pause
+    monkeypatch.setattr(release_checks, "POLL_S", 0.01)
+    checkout.commands["two"] = ["touch begun; until test -e interrupted; do sleep 0.01; done"]
 
-    def interrupt_second_wait(process):
-        waits.append(process)
-        if len(set(waits)) == 2 and waits.count(process) == 1:
-            raise KeyboardInterrupt
-        return wait(process)
+    def interrupt_second_check(processes):
+        if not (checkout.root / "begun").exists():
+            return pause(processes)
+        checkout.write("interrupted", "")
+        raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(subprocess.Popen, "wait", interrupt_second_wait)
+        patch.setattr(release_checks, "_pause", interrupt_second_check)
         assert checkout.run() == (release_checks.INTERRUPTED, ["one", "two"])
     assert re.search(f"one +passed on {FIRST}", checkout.output)
     assert checkout.run() == (0, ["two"])
+
+
+def test_waiting_and_computing_checks_overlap_after_the_others(checkout):
+    def meeting(own, other):
+        return [f"nice > {own}; timeout {PATIENCE_S} sh -c 'until test -s {other}; do sleep 0.01; done'"]
+
+    checkout.commands = {"one": meeting("waits", "computes"), "two": meeting("computes", "waits"), "three": ["true"]}
+    checkout.reads = {"one": {"lane": Lane.WAITING}, "two": {"lane": Lane.COMPUTING}, "three": {}}
+    code, ran = checkout.run()
+    assert (code, ran[0]) == (0, "three")
+    waits, computes = [int((checkout.root / name).read_text()) for name in ("waits", "computes")]
+    assert computes == min(waits + 10, 19)
 
 
 def test_commands_get_no_arguments_of_make(checkout, monkeypatch):
@@ -222,8 +236,9 @@ def test_commands_get_no_arguments_of_make(checkout, monkeypatch):
     assert checkout.run() == (0, ["one"])
 
 
-def test_checks_fit_in_four_hours():
-    assert sum(check.minutes for check in release_checks.CHECKS) <= 4 * 60
+def test_checks_fit_in_three_hours():
+    minutes = {lane: sum(check.minutes for check in release_checks.CHECKS if check.lane is lane) for lane in Lane}
+    assert minutes[Lane.ALONE] + max(minutes[Lane.WAITING], minutes[Lane.COMPUTING]) <= 3 * 60
 
 
 def test_checks_name_existing_targets():

@@ -14,8 +14,6 @@ from tools.lock import ROOT
 
 LIMIT_S = 600.0
 STOP_S = 30.0
-# Programs whose setup no longer works, so their control runs instead. Python 3.15 decodes this one's nested value.
-OUTDATED = ("nested-value-escapes-the-codec",)
 
 
 def main(folder: Path) -> int:
@@ -33,8 +31,6 @@ def main(folder: Path) -> int:
 def passes(program: Path) -> bool:
     """Run a program against this environment's `corgi`. After ``LIMIT_S``, interrupt it and its nodes."""
     command = [sys.executable, "-B", str(program), str(Path(sys.executable).with_name("corgi"))]
-    if program.stem in OUTDATED:
-        command.append("--control")
     path = os.pathsep.join([os.environ.get("PATH", ""), str(ROOT / ".programs/bin")])
     environment = os.environ | {"PATH": path, "NODE_PATH": str(ROOT / ".clients/node/node_modules")}
     print(f"== {program.stem}", flush=True)

@@ -14,7 +14,10 @@ import os
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum, auto
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
@@ -25,6 +28,8 @@ FOLDER = "build/release-checks"
 SAVED = "tools/release-checks.jsonl"  # no check reads it
 INTERRUPTED = 130
 LOG_TAIL_LINES = 20
+POLL_S = 1.0
+LOW_PRIORITY = ("nice", "-n", "10")
 
 # Patterns of tracked files. A star also matches slashes.
 MANUAL = ("docs/*", "*.md", "benchmarks/*.json")  # with the figures
@@ -34,13 +39,22 @@ PRODUCT = ("src/*", "pyproject.toml", "requirements*.txt")
 GUIDES = ("docs/guides/*", "docs/getting-started/*")
 
 
+class Lane(Enum):
+    """The checks of a lane run one after the other. Those that run alone come first, and then both others begin."""
+
+    ALONE = auto()  # they keep both cores busy, and depend on real time
+    WAITING = auto()  # they mostly wait for real processes
+    COMPUTING = auto()  # they run in virtual time, so they can have a low priority
+
+
 class Check(NamedTuple):
     """Shell commands that run at the same time, and must all succeed.
 
     The variable RESULTS names a folder in which they can resume an interrupted run on the same inputs.
 
     Attributes:
-        minutes: The duration on two cores.
+        minutes: The duration on two cores, if nothing runs beside it.
+        lane: Which other checks may run at the same time.
         pages: The files in ``MANUAL`` that the commands read.
         tests: The ``TEST_MODULES`` that they run.
         code: The other files that they read.
@@ -50,6 +64,7 @@ class Check(NamedTuple):
     name: str
     minutes: int
     commands: tuple[str, ...]
+    lane: Lane = Lane.ALONE
     pages: tuple[str, ...] = ()
     tests: tuple[str, ...] = EVERYTHING
     code: tuple[str, ...] = EVERYTHING
@@ -82,9 +97,11 @@ PAST_FAILURES = f'make campaign ARGS="-k formerly_failing_seed tests/sim tests/m
 FAULTS_FOLDER = "../shared/faults"
 FAULT_PROGRAMS = "apt-get install --yes --no-install-recommends faketime && .venv/bin/pip install psutil pyuwsgi"
 FAULTS = f"{FAULT_PROGRAMS} && .venv/bin/python -m tools.fault_programs {FAULTS_FOLDER}"
+FAULTS_CODE = (*PRODUCT, "tools/fault_programs.py")
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
 CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
+CONTRACT_PAGE = "docs/guides/steering-jobs.md"
 CONTAINER_PROGRAMS = "buildah podman crun debootstrap systemd-container iproute2"
 CONTAINERS = f"apt-get install --yes --no-install-recommends {CONTAINER_PROGRAMS} && make containers"
 KUBERNETES = "sh tools/install-kubernetes.sh .programs/kubernetes && make kubernetes"
@@ -92,16 +109,16 @@ KUBERNETES_PAGE = "docs/guides/operations/kubernetes.md"
 LOWEST_PAGES = (*GUIDES, "docs/internals/protocol.md", "docs/reference/compatibility.md", "docs/reference/status.md")
 # The checks "ci" and "kubernetes" install programs that later ones use.
 CHECKS = (
-    Check("ci", 30, (".ci/run",), pages=EVERYTHING),
-    Check("past-failures", 15, (PAST_FAILURES,), tests=("tests/sim/*", "tests/model/*")),
-    Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS)), tests=()),
-    Check("simulator", 60, (SIMULATOR,), tests=(), code=PRODUCT),
-    Check("faults", 15, (FAULTS,), tests=(), code=(*PRODUCT, "tools/fault_programs.py"), programs=FAULTS_FOLDER),
+    Check("ci", 40, (".ci/run",), pages=EVERYTHING),
     Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
-    Check("contract", 15, (CONTRACT,), pages=("docs/guides/steering-jobs.md",), tests=("tests/contract/*",)),
-    Check("lowest", 5, ("make lowest",), pages=LOWEST_PAGES),
-    Check("kubernetes", 25, (KUBERNETES,), pages=(KUBERNETES_PAGE,), tests=("tests/real_kubernetes/*",)),
-    Check("containers", 10, (CONTAINERS,), pages=GUIDES),
+    Check("faults", 15, (FAULTS,), Lane.WAITING, tests=(), code=FAULTS_CODE, programs=FAULTS_FOLDER),
+    Check("contract", 15, (CONTRACT,), Lane.WAITING, pages=(CONTRACT_PAGE,), tests=("tests/contract/*",)),
+    Check("lowest", 5, ("make lowest",), Lane.WAITING, pages=LOWEST_PAGES),
+    Check("kubernetes", 25, (KUBERNETES,), Lane.WAITING, pages=(KUBERNETES_PAGE,), tests=("tests/real_kubernetes/*",)),
+    Check("containers", 15, (CONTAINERS,), Lane.WAITING, pages=GUIDES),
+    Check("past-failures", 15, (PAST_FAILURES,), Lane.COMPUTING, tests=("tests/sim/*", "tests/model/*")),
+    Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS)), Lane.COMPUTING, tests=()),
+    Check("simulator", 60, (SIMULATOR,), Lane.COMPUTING, tests=(), code=PRODUCT),
 )
 
 
@@ -171,9 +188,10 @@ def main(arguments: Sequence[str], root: Path = ROOT, checks: Sequence[Check] = 
     if options.save:
         record.save(checks)
     try:
-        for check in selected:
-            if not (options.status or options.save) and not record.has_passed(check):
-                run(check, record)
+        if not (options.status or options.save):
+            due = [check for check in selected if not record.has_passed(check)]
+            run_lanes(due, [Lane.ALONE], record)
+            run_lanes(due, [Lane.WAITING, Lane.COMPUTING], record)
     except CheckoutError as error:
         print(f"error: {error}\nhint: commit or remove the changes, and run this command again", file=sys.stderr)
         return 1
@@ -187,38 +205,66 @@ def main(arguments: Sequence[str], root: Path = ROOT, checks: Sequence[Check] = 
     return 0 if all(map(record.has_passed, selected)) else 1
 
 
-def run(check: Check, record: Record) -> None:
-    """Run a check and record its result, unless it is interrupted or the checkout changes meanwhile."""
-    _check_unchanged(record)
-    folder = record.folder(check)
-    folder.mkdir(parents=True, exist_ok=True)
-    log = folder / "log"
-    print(f"{check.name}: about {check.minutes} min, with the log {log.relative_to(record.root)}", flush=True)
-    started_s = time.monotonic()
-    passed = _run_commands(check.commands, record, log)
-    _check_unchanged(record)
-    record.add(check, passed=passed, seconds=round(time.monotonic() - started_s))
-    if not passed:
-        lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
-        print(*lines[-LOG_TAIL_LINES:], sep="\n", flush=True)
-
-
-def _run_commands(commands: Sequence[str], record: Record, log: Path) -> bool:
-    environment = os.environ | {"RESULTS": str(log.parent)}
-    # The variables of the calling make, such as ARGS, would reach every target.
-    for name in ("MAKEFLAGS", "MAKEOVERRIDES", "ARGS"):
-        environment.pop(name, None)
-    with log.open("ab") as output:
-        processes = [
-            subprocess.Popen(["sh", "-c", command], cwd=record.root, env=environment, stdout=output, stderr=output)
-            for command in commands
-        ]
+def run_lanes(checks: Sequence[Check], lanes: Sequence[Lane], record: Record) -> None:
+    """Run the checks of these lanes, and record the result of each that ends before an interruption."""
+    queues = {lane: deque(check for check in checks if check.lane is lane) for lane in lanes}
+    running: dict[Lane, Run] = {}
     try:
-        codes = [process.wait() for process in processes]
+        while running or any(queues.values()):
+            for lane, queue in queues.items():
+                if queue and lane not in running:
+                    running[lane] = Run(queue.popleft(), record)
+            _pause([process for run in running.values() for process in run.unfinished()])
+            for lane in [lane for lane, run in running.items() if not run.unfinished()]:
+                running.pop(lane).finish()
     finally:
-        for process in processes:  # Ctrl-C has reached them too, and they stop their servers
-            process.wait()
-    return not any(codes)
+        for run in running.values():  # Ctrl-C has reached their commands too, which stop their servers
+            run.wait()
+
+
+class Run:
+    """The running commands of one check."""
+
+    def __init__(self, check: Check, record: Record) -> None:
+        _check_unchanged(record)
+        self._check = check
+        self._record = record
+        self._log = record.folder(check) / "log"
+        self._log.parent.mkdir(parents=True, exist_ok=True)
+        print(f"{check.name}: about {check.minutes} min, with the log {self._log.relative_to(record.root)}", flush=True)
+        self._started_s = time.monotonic()
+        self._processes = [self._start(command) for command in check.commands]
+
+    def unfinished(self) -> list[subprocess.Popen[bytes]]:
+        return [process for process in self._processes if process.poll() is None]
+
+    def wait(self) -> list[int]:
+        return [process.wait() for process in self._processes]
+
+    def finish(self) -> None:
+        """Record the result, unless the checkout has changed meanwhile."""
+        _check_unchanged(self._record)
+        passed = not any(self.wait())
+        self._record.add(self._check, passed=passed, seconds=round(time.monotonic() - self._started_s))
+        if not passed:
+            lines = self._log.read_text(encoding="utf-8", errors="replace").splitlines()
+            print(f"{self._check.name} has failed:", *lines[-LOG_TAIL_LINES:], sep="\n", flush=True)
+
+    def _start(self, command: str) -> subprocess.Popen[bytes]:
+        environment = os.environ | {"RESULTS": str(self._log.parent)}
+        # The variables of the calling make, such as ARGS, would reach every target.
+        for name in ("MAKEFLAGS", "MAKEOVERRIDES", "ARGS"):
+            environment.pop(name, None)
+        words = [*(LOW_PRIORITY if self._check.lane is Lane.COMPUTING else ()), "sh", "-c", command]
+        with self._log.open("ab") as output:
+            return subprocess.Popen(words, cwd=self._record.root, env=environment, stdout=output, stderr=output)
+
+
+def _pause(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+    """Return when the first process has ended, or after ``POLL_S``, so that the others are polled too."""
+    if processes:
+        with suppress(subprocess.TimeoutExpired):
+            processes[0].wait(POLL_S)
 
 
 def _check_unchanged(record: Record) -> None:
