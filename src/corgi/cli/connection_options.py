@@ -7,7 +7,6 @@ This module is imported by ``corgi --help``, and must stay cheap to import.
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from types import MappingProxyType
 
 lazy from cyclopts import App
 
@@ -16,7 +15,7 @@ from corgi.client.transport.command_options import FLAGS, HELP, SWITCH, take_opt
 
 __all__ = ["FLAGS", "GIVEN", "HELP", "taken", "word_count"]
 
-GIVEN: ContextVar[Mapping[str, str]] = ContextVar("connection options", default=MappingProxyType({}))
+GIVEN: ContextVar[Mapping[str, str]] = ContextVar("connection options", default=frozendict())
 
 
 @contextlib.contextmanager

@@ -8,7 +8,6 @@ Invariant: a stored filter that cannot be read matches every message, so that no
 import reprlib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from types import MappingProxyType
 from typing import NamedTuple
 
 import msgspec
@@ -59,7 +58,7 @@ class Filter(NamedTuple):
         return True
 
 
-NO_FILTERS: Mapping[str, Filter] = MappingProxyType({})
+NO_FILTERS: Mapping[str, Filter] = frozendict()
 
 
 def filter_of(rules: object) -> Filter:

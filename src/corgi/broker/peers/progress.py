@@ -14,7 +14,6 @@ depend on this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -56,7 +55,7 @@ class MachineReading(NamedTuple):
     cpu_share: float = 0.0
     out_of_files: bool = False
     unresolved: frozenset[NodeId] = frozenset()
-    output: Mapping[str, float] = MappingProxyType({})
+    output: Mapping[str, float] = frozendict()
 
 
 class Progress:

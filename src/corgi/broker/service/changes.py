@@ -9,6 +9,7 @@ Invariant: a watch returns a group at least once after each change that the node
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
+from typing import Final
 
 from corgi.base.ids import GroupId
 from corgi.core.state.partitions.index import PartitionLog
@@ -24,7 +25,7 @@ class GroupChanges[G]:
 
     def __init__(self, groups: Sequence[G]) -> None:
         """``groups`` is the node's own list, by number, which may grow."""
-        self.groups = groups
+        self.groups: Final = groups
         self.recent: set[int] = set()
         self._unseen: list[set[int]] = []  # by each watch
 

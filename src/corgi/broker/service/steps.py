@@ -16,7 +16,7 @@ STEPS_PER_TURN = 8
 STEP = 100  # items of up to ten microseconds each per step
 PART = 4 * STEP  # items that are handled together, for example in one command
 
-_END = object()
+_END = sentinel("_END")
 
 
 class Steps:

@@ -20,7 +20,7 @@ from corgi.client.values.parts import RefusalError
 from corgi.client.values.supplements import Classes, facts_in, restored, with_facts
 from corgi.client.values.unions import WidenedReader, classes_of
 
-NO_ARGUMENT: Any = object()
+NO_ARGUMENT = sentinel("NO_ARGUMENT")
 _TEXT, _BYTES, _NONE = b"str", b"bytes", b"none"
 _NOT_JSON = (_TEXT, _BYTES, _NONE)
 _REMARKS = ("title", "description", "default", "examples")  # a default may differ in each process

@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.value_types import ResultType, ValueType
 
-INFERRED: Any = object()
+INFERRED = sentinel("INFERRED")
 _of_functions: WeakKeyDictionary[object, ValueType] = WeakKeyDictionary()  # every replay asks for each step's
 
 

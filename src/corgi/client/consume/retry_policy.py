@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final, TypedDict, cast
 
 from corgi.base.errors import CorgiError
@@ -27,7 +26,7 @@ class RetryOptions(TypedDict):
     backoff_max: Duration
 
 
-RETRY_FOR_A_DAY: Final = cast("RetryOptions", MappingProxyType({"attempts": 36, "backoff": "1s", "backoff_max": "1h"}))
+RETRY_FOR_A_DAY: Final = cast("RetryOptions", frozendict(attempts=36, backoff="1s", backoff_max="1h"))
 """The default retry policy, which outlasts an outage of about 24 hours.
 
 Pass it as `**corgi.RETRY_FOR_A_DAY` to `receiver` or to a run with `until_idle`, which have other defaults.

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 from corgi.client.values.parts import SCALARS, adapter_of, is_model, parts_of, validators_of, with_parts
 
-_REJECTED = object()
+_REJECTED = sentinel("_REJECTED")
 _TEXTS = (str, float, Enum)  # a model's configuration may convert these too
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
@@ -41,7 +41,9 @@ if TYPE_CHECKING:  # SQLAlchemy's asyncio module needs greenlet, which is option
 
 logger = logging.getLogger("corgi.outbox")
 CLOSE_S = 5.0  # for sending the last messages
-Transact = Callable[[Callable[[sa.Connection], Any]], Awaitable[Any]]  # calls a function with a new connection
+Transact = Callable[
+    [Callable[[sa.Connection], Any]], Coroutine[Any, Any, Any]
+]  # calls a function with a new connection
 
 
 class OutboxOptions(TypedDict, total=False):

@@ -15,7 +15,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from operator import itemgetter, sub
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from corgi.base import levels
@@ -49,7 +48,7 @@ LEVEL_2_TRIES_MAX = 10_000
 LEVEL_2_WORKERS_MAX = 1_000
 UNNAMED_POSTPONEMENT = 1  # for clients of release 0.5.0, which send no ID
 RANGES_MAX = 10_000  # in one settlement
-NOTHING: Mapping[Any, Any] = MappingProxyType({})
+NOTHING: Mapping[Any, Any] = frozendict()
 
 
 class Settled(NamedTuple):
