@@ -27,6 +27,16 @@ from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import BEGIN_S, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.poll_states import (
+    TRANSITIONS,
+    WAIT_TRANSITIONS,
+    WAITS_CONFIRMED,
+    WAITS_OVER,
+    Event,
+    State,
+    Wait,
+    WaitEvent,
+)
 from corgi.broker.queues.sessions import WORKERS_MAX, index_of
 from corgi.broker.queues.settlement.leasing import EXPIRIES_AT_ONCE, RETRY_MS, Leasing, Terms
 from corgi.broker.queues.storage.reading import Picked, pick
@@ -150,13 +160,16 @@ class Polls(Service):
 
     @override
     def advance(self, now: float) -> None:
-        while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][2].ended):
+        while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][2].state is State.ENDED):
             poll = heappop(self._deadlines)[2]
-            if not poll.ended and poll.follows_scan():
+            if poll.state is State.ENDED:
+                continue
+            if poll.follows_scan():
                 self.end_after(poll, CATCH_UP_S)
                 continue
-            poll.overdue = True
-            if not poll.reading:  # a new leader that is restoring the leases cannot say that the holder has none
+            poll.wait = WAIT_TRANSITIONS[poll.wait, WaitEvent.DEADLINE_PASSED]
+            if poll.state is State.TAKING:
+                # A new leader that is restoring the leases cannot say that the holder has none.
                 poll.end(UNSETTLED if poll.at.dispatch.blocked else OK)
 
     def lease_limit(self, work: GroupConsumers) -> int:
@@ -176,14 +189,14 @@ class _Poll:
     """One request: a taker, and a job of the delivery schedule. Its messages are in ``out`` only while they are read.
 
     Attributes:
-        reading: It waits for a read from disk.
-        overdue: Its wait is over, so it ends unless it has messages.
+        state: What it is doing; see ``poll_states``.
+        wait: How far its wait for messages has come.
+        queued: Whether it is in the delivery schedule, which alone changes this.
     """
 
     __slots__ = (
-        "_confirmed", "_correlation", "_heads", "_holder", "_picked", "_polls", "_retries_found", "_scanned_to",
-        "_stored_end", "_unread", "_waiting", "at", "client", "ended", "name", "out", "overdue", "queued", "reading",
-        "request", "run_max", "scope",
+        "_correlation", "_heads", "_holder", "_picked", "_polls", "_retries_found", "_scanned_to", "_stored_end",
+        "_unread", "at", "client", "name", "out", "queued", "request", "run_max", "scope", "state", "wait",
     )  # fmt: skip
 
     queue: int | None = None
@@ -199,15 +212,15 @@ class _Poll:
         self.name = request.holder
         self.run_max = 1 if request.attempts else RUN_MAX
         self.out: dict[Offset, Flight] = {}
-        self.ended = self.overdue = self.queued = self.reading = False
+        self.state = State.TAKING
+        self.wait = Wait.NOT_BEGUN
+        self.queued = False
         self._polls = polls
         self._correlation = correlation
         self._holder = holder_number(request.holder)
         self._heads: dict[Offset, TimedLease] = {}  # the expired leases that it takes over, unless they change
         self._unread: list[Offset] = []
         self._picked: list[Picked] = []
-        self._waiting = False  # it has a deadline, or a barrier that leads to one
-        self._confirmed = False  # that barrier has passed
         self._stored_end = at.part.log.end  # when it arrived
         self._scanned_to = at.dispatch.scanned_to  # at the last ``follows_scan``
         self._retries_found = at.dispatch.retries_found  # likewise
@@ -215,7 +228,7 @@ class _Poll:
     def parked(self) -> None: ...
 
     def value_ready(self) -> None:
-        self.reading = False
+        self.state = TRANSITIONS[self.state, Event.VALUE_READY]
         self.at.part.wake(self)
 
     def follows_scan(self) -> bool:
@@ -235,14 +248,14 @@ class _Poll:
 
     def end(self, error: int, text: str = "") -> None:
         """Reply without messages."""
-        if not self.ended:
+        if self.state is not State.ENDED:
             self._leave()
             _reply(self.client, self._correlation, PollReply, error, text)
 
     @scoped(bool)
     def run(self, turn: Turn) -> bool:
         """Take and read messages, and return whether to run again at once."""
-        if self.ended or self.reading or self.at.part.ended:
+        if self.state is not State.TAKING or self.at.part.ended:
             return False
         if not (self._unread or self._picked):
             self._unread = self._take()
@@ -257,7 +270,7 @@ class _Poll:
         if picked.error is not None:
             self.end(picked.error.kind.number, picked.error.message)
         elif picked.waiting:
-            self.reading = True
+            self.state = TRANSITIONS[self.state, Event.READ_STARTED]
         elif self._picked:
             self._lend()
         else:
@@ -272,7 +285,7 @@ class _Poll:
         if work.absent or dispatch.blocked:
             dispatch.delivery.wake_later(self)
             return []
-        if self._confirmed:
+        if self.wait in WAITS_CONFIRMED:
             dispatch.step()
         work.scan()
         self._heads = {} if self.request.attempts else self._expired_heads(limit)
@@ -326,24 +339,26 @@ class _Poll:
 
     def _wait(self) -> None:
         work, dispatch = self.at, self.at.dispatch
-        if self.overdue or (self._confirmed and dispatch.is_caught_up) or not (self.request.limit or dispatch.blocked):
+        is_over = self.wait in WAITS_OVER or (self.wait is Wait.CONFIRMED and dispatch.is_caught_up)
+        if is_over or not (self.request.limit or dispatch.blocked):
             self.end(OK)
             return
         work.idle[self] = None
-        if self._waiting:
+        if self.wait is not Wait.NOT_BEGUN:
             return
-        self._waiting = True
         if self.request.wait_ms:
+            self.wait = WAIT_TRANSITIONS[self.wait, WaitEvent.DEADLINE_SET]
             self._polls.end_after(self, self.request.wait_ms / 1000)
         else:
+            self.wait = WAIT_TRANSITIONS[self.wait, WaitEvent.BARRIER_SENT]
             part = work.part
             self._polls.host.barrier(part.group, self._passed, timeout_s=BEGIN_S, fence=part.ballot)
 
     def _passed(self, outcome: Outcome) -> None:
         if outcome.error:
             self.end(outcome.error, outcome.detail)
-        elif not self.ended:
-            self._confirmed = True
+        elif self.state is not State.ENDED:
+            self.wait = WAIT_TRANSITIONS[self.wait, WaitEvent.BARRIER_PASSED]
             self._polls.end_after(self, CATCH_UP_S)
             self.at.part.wake(self)
 
@@ -374,7 +389,7 @@ class _Poll:
 
     def _leave(self) -> None:
         work = self.at
-        self.ended, self._picked = True, []
+        self.state, self._picked = TRANSITIONS[self.state, Event.LEFT], []
         self._polls.remove(self)
         work.idle.pop(self, None)
         if not work.part.ended:
