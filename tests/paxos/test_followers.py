@@ -149,11 +149,11 @@ def test_commit_is_sent_once_unless_an_accept_carries_it(world: FollowersFixture
 
 
 def test_spare_gets_a_small_value_once_it_is_chosen(world: FollowersFixture) -> None:
-    world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[FAST])
+    world.followers.spares.chosen(MEMBERS.bit[ME] | MEMBERS.bit[FAST])
     world.propose(1, size=1)
     assert world.sent == {FAST: [1], SLOW: []}
     assert world.hedges == {0: world.time + HEDGE_S}
-    world.followers.decided(Slot(1), b"\0")
+    world.followers.spares.decided(Slot(1), b"\0")
     assert world.unhurried == [(SLOW, 1)]
     assert world.hedges == {}
 
@@ -167,10 +167,10 @@ def test_spare_gets_a_large_value_at_once(world: FollowersFixture) -> None:
 def test_spare_is_asked_to_vote_after_a_delay_and_then_replaces_the_slow_follower(world: FollowersFixture) -> None:
     world.spares.add(SLOW)
     world.propose(2, size=1)
-    world.followers.hedge(Slot(0))
+    world.followers.spares.hedge(Slot(0))
     assert (world.sent[SLOW], world.unhurried, world.hedges) == ([1, 2], [], {})
-    world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[SLOW])
-    world.followers.decided(Slot(1), b"\0")
+    world.followers.spares.chosen(MEMBERS.bit[ME] | MEMBERS.bit[SLOW])
+    world.followers.spares.decided(Slot(1), b"\0")
     world.propose(1, size=1)
     assert world.sent == {FAST: [1, 2], SLOW: [1, 2, 3]}
 
@@ -179,7 +179,7 @@ def test_withheld_value_is_not_sent_after_the_tenure(world: FollowersFixture) ->
     world.spares.add(SLOW)
     world.propose(1, size=1)
     world.followers.end()
-    world.followers.hedge(Slot(5))
+    world.followers.spares.hedge(Slot(5))
     assert (world.sent[SLOW], world.hedges) == ([], {})
 
 

@@ -19,7 +19,7 @@ from corgi.broker.node import paxos_host
 from corgi.broker.paxos_groups import proposals
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.storage import catch_up
-from corgi.core.paxos import acceptor, followers
+from corgi.core.paxos import acceptor, progress
 from corgi.core.paxos.messages import Accepted
 from corgi.core.state.commands import encode_partition_open
 from corgi.core.state.outcomes import Outcome
@@ -143,7 +143,7 @@ class Load:
 def scaled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the constants that are not node options to one hundredth."""
     monkeypatch.setattr(acceptor, "LINK_BYTES_S", acceptor.LINK_BYTES_S / 100)
-    monkeypatch.setattr(followers, "SLOW_BYTES_S", followers.SLOW_BYTES_S / 100)
+    monkeypatch.setattr(progress, "SLOW_BYTES_S", progress.SLOW_BYTES_S / 100)
     monkeypatch.setattr(proposals, "SLOW_BYTES_S", proposals.SLOW_BYTES_S / 100)
     monkeypatch.setattr(catch_up, "ANSWER_BYTES", catch_up.ANSWER_BYTES // 100)
     monkeypatch.setattr(paxos_host, "UNWRITTEN_BYTES_MAX", paxos_host.UNWRITTEN_BYTES_MAX // 100)

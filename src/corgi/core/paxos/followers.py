@@ -1,4 +1,4 @@
-"""Per-follower replication progress and flow control for a leader's ballot.
+"""Sending a leader's slots to its followers, with flow control. ``spares`` delays small values for some of them.
 
 A follower acknowledges each slot when its vote is durable. The values of all Paxos groups that await one node's vote
 share a window (``paxos.window``), so they wait for its link, its processor and its disk for about half a second. The
@@ -8,82 +8,23 @@ A follower that is slower than that majority is skipped once its window is overf
 stopped, and the follower fetches the slots that were chosen without it (``paxos.learner``). Invariant: per group and
 follower, at most ``window_bytes`` plus one value are in flight.
 
-A majority does not need every follower. Those whose votes came too late last time are spares. They get a small value
-only once it is chosen, so that it can share a frame and a sync with others. If it is not chosen within HEDGE_S, because
-another replica is slow, they are asked to vote after all, and a spare whose vote is needed stops being one.
-
 A link loses nothing while it is up, but a follower may drop an Accept. So a slot is retransmitted, with exponential
 backoff, only once the byte counts show that neither it nor the vote is on the way.
 """
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from corgi.base.cluster.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.base.limits import FLIGHT_BYTES_MAX, HEDGE_S, RETRANSMIT_MAX_S, RETRANSMIT_S, SLOW_BYTES_S
+from corgi.base.limits import FLIGHT_BYTES_MAX, HEDGE_S, RETRANSMIT_S
 from corgi.base.support.tuples import new
 from corgi.core.paxos.host import Host
 from corgi.core.paxos.leader import Flight, Tenure
 from corgi.core.paxos.messages import Accept, Commit
+from corgi.core.paxos.progress import Follower, Sent
 from corgi.core.paxos.quorum import Members
-from corgi.core.paxos.window import Window, WindowShare
-
-
-class _Sent(NamedTuple):
-    """An unacknowledged slot: its size, send time and number of retransmissions."""
-
-    size: int
-    at: float
-    repeats: int
-
-
-class _Follower:
-    """Progress of one peer. ``next`` is the first unsent slot, and ``bytes`` the size of the unacknowledged ones.
-
-    ``ignores`` is set while it leaves Accepts unanswered that have arrived. Those do not count in the shared window, or
-    one Paxos group would block the others.
-    """
-
-    __slots__ = ("answered_at", "bit", "bytes", "ignores", "next", "share", "unanswered")
-
-    def __init__(self, bit: int, window: Window) -> None:
-        self.bit = bit
-        self.share = WindowShare(window)
-        self.ignores = False
-        self.next = Slot(0)
-        self.bytes = 0
-        self.unanswered: dict[Slot, _Sent] = {}
-        self.answered_at = float("-inf")
-
-    def begin(self) -> None:
-        """Reset the progress: the slots in flight are lost or no longer relevant."""
-        self.share.clear()
-        self.ignores = False
-        self.next = Slot(0)
-        self.bytes = 0
-        self.unanswered.clear()
-
-    def sent(self, slot: Slot, sent: _Sent) -> None:
-        self.unanswered[slot] = sent
-        self.bytes += sent.size
-
-    def forget(self, slot: Slot) -> bool:
-        """Remove ``slot`` from the window. Return False if it was not in flight."""
-        sent = self.unanswered.pop(slot, None)
-        if sent is None:
-            return False
-        self.bytes -= sent.size
-        return True
-
-    def is_overfull(self, bytes_max: int) -> bool:
-        """Return whether a large value must wait. A window that no measurement has lowered may be far too small."""
-        window = self.share.window
-        return window.in_flight >= max(2 * window.limit, 0 if window.was_too_large else bytes_max)
-
-    def timeout_s(self, repeats: int) -> float:
-        """Return the retransmission timeout."""
-        return min(RETRANSMIT_S * (1 << repeats), RETRANSMIT_MAX_S) + self.bytes / SLOW_BYTES_S
+from corgi.core.paxos.spares import Spares
+from corgi.core.paxos.window import WindowShare
 
 
 class Followers:
@@ -95,13 +36,13 @@ class Followers:
         """``observers`` receive everything that members do, but their votes do not count."""
         self.window_bytes = FLIGHT_BYTES_MAX
         self._commit_sent = Slot(0)  # highest commit index sent to all followers
-        self._withheld: dict[Slot, list[NodeId]] = {}  # open slots, and the spares that count as having been sent them
         self._group = group
         self._me = me
         self._host = host
         self._tenure = Tenure(Ballot(0), members, Slot(0))
         self.own = WindowShare(host.window(me))  # the values that await this node's disk
-        self._followers: dict[NodeId, _Follower] = {}
+        self._followers: dict[NodeId, Follower] = {}
+        self.spares = Spares(group, host, self._followers, self._tenure)
         self.hold((*members.others(me), *observers))
 
     def hold(self, nodes: Iterable[NodeId]) -> None:
@@ -111,14 +52,14 @@ class Followers:
             self._followers.pop(peer).begin()
         for peer in peers:
             if peer != self._me and peer not in self._followers:
-                self._followers[peer] = follower = _Follower(
+                self._followers[peer] = follower = Follower(
                     self._tenure.members.bit.get(peer, 0), self._host.window(peer)
                 )
                 follower.next = self._tenure.next_slot
 
     def begin(self, tenure: Tenure) -> None:
         """Start a tenure, with nothing sent to any follower."""
-        self._tenure = tenure
+        self._tenure = self.spares.tenure = tenure
         self._commit_sent = Slot(0)
         self._forget_sent()
         self.hold((*self._followers, *tenure.members.nodes))
@@ -130,17 +71,14 @@ class Followers:
         """End the tenure. Withheld Accepts are lost, like those on a broken link."""
         ended = self._tenure
         self._tenure = Tenure(ended.ballot, ended.members, ended.next_slot)  # without the values in flight
+        self.spares.tenure = self._tenure
         self._forget_sent()
 
     def _forget_sent(self) -> None:
-        self._forget_withheld()
+        self.spares.forget()
         for share in (self.own, *[follower.share for follower in self._followers.values()]):
             share.clear()
         self._host.window_opened()
-
-    def _forget_withheld(self) -> None:
-        self._withheld.clear()
-        self._host.hedges.pop(self._group, None)
 
     def has_room(self) -> bool:
         """Return whether a majority can take a large value without a long delay."""
@@ -168,7 +106,7 @@ class Followers:
         host, members = self._host, self._tenure.members
         message = Accept(self._group, self._tenure.ballot, slot, commit)
         size, now = len(value), host.now()
-        sent = new(_Sent, (size, now, 0))
+        sent = new(Sent, (size, now, 0))
         is_large = size >= host.small_bytes
         if is_large:
             self.own.add(slot, size, now)
@@ -194,36 +132,10 @@ class Followers:
             else:
                 host.send_accept(peer, message, value)
         if spared:
-            self._withheld[slot] = spared
+            self.spares.withheld[slot] = spared
             host.hedges.setdefault(self._group, now + HEDGE_S)
         elif everybody:
             self._commit_sent = commit
-
-    def decided(self, slot: Slot, value: Buffer) -> None:
-        """Send a slot to the spares. It is chosen in this ballot, and all earlier slots are chosen."""
-        spared = self._withheld.pop(slot, None)
-        if spared is None:
-            return
-        host = self._host
-        message = Accept(self._group, self._tenure.ballot, slot, slot)
-        for peer in spared:
-            host.send_accept(peer, message, value)
-        if self._withheld:
-            host.hedges[self._group] = host.now() + HEDGE_S
-        else:
-            del host.hedges[self._group]
-
-    def hedge(self, commit: Slot) -> None:
-        """Ask the spares to vote in the open slots."""
-        withheld = list(self._withheld.items())
-        self._forget_withheld()
-        for slot, spared in withheld:
-            flight = self._tenure.flights.get(slot)
-            if flight is None:  # it was learned from a peer
-                continue
-            self._host.count("hedged_slots")
-            for peer in spared:
-                self._host.send_accept(peer, Accept(self._group, self._tenure.ballot, slot, commit), flight.value)
 
     def are_idle(self) -> bool:
         """Return whether every follower has answered all slots, so that ``tick`` has nothing to do."""
@@ -231,15 +143,6 @@ class Followers:
             if follower.unanswered or follower.next < self._tenure.next_slot:
                 return False
         return True
-
-    def chosen(self, voters: int) -> None:
-        """Note which followers were needed, given the mask of the members that have chosen a slot."""
-        spares = self._host.spares
-        for peer, follower in self._followers.items():
-            if follower.bit & voters:
-                spares.discard(peer)
-            elif follower.bit:
-                spares.add(peer)
 
     def broadcast_commit(self, commit: Slot) -> None:
         """Broadcast the commit index now, unless an Accept has already carried it."""
@@ -288,12 +191,12 @@ class Followers:
             if follower.next < self._tenure.next_slot:
                 self._send(peer, follower, commit, self._tenure.next_slot)
 
-    def _unanswered(self, peer: NodeId, follower: _Follower, slot: Slot, commit: Slot, now: float) -> None:
+    def _unanswered(self, peer: NodeId, follower: Follower, slot: Slot, commit: Slot, now: float) -> None:
         """Handle a slot that has reached the follower, and for which no vote is on the way."""
         sent = follower.unanswered[slot]
         flight = self._tenure.flights.get(slot)
         if flight is None or flight.mask & follower.bit:
-            # Chosen without this follower. An older release may still be writing it, so wait until it has gone silent.
+            # Chosen without this follower. It may still be writing the slot, so wait until it has gone silent.
             follower.share.withdraw(slot)
             if now - max(sent.at, follower.answered_at) > follower.timeout_s(0):
                 follower.forget(slot)
@@ -305,7 +208,7 @@ class Followers:
             follower.ignores = True
             self._accept(peer, follower, slot, flight, commit, sent.repeats + 1)
 
-    def _send(self, peer: NodeId, follower: _Follower, commit: Slot, end: Slot) -> None:
+    def _send(self, peer: NodeId, follower: Follower, commit: Slot, end: Slot) -> None:
         """Resume sending to the follower, with slots below ``end``."""
         for slot, flight in self._tenure.flights.items():
             if not follower.next <= slot < end or flight.mask & follower.bit:
@@ -319,8 +222,6 @@ class Followers:
             self._accept(peer, follower, slot, flight, commit, 0)
         follower.next = end
 
-    def _accept(
-        self, peer: NodeId, follower: _Follower, slot: Slot, flight: Flight, commit: Slot, repeats: int
-    ) -> None:
-        follower.sent(slot, _Sent(len(flight.value), self._host.now(), repeats))
+    def _accept(self, peer: NodeId, follower: Follower, slot: Slot, flight: Flight, commit: Slot, repeats: int) -> None:
+        follower.sent(slot, Sent(len(flight.value), self._host.now(), repeats))
         self._host.send_accept(peer, Accept(self._group, self._tenure.ballot, slot, commit), flight.value)

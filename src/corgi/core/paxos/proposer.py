@@ -214,7 +214,7 @@ class Proposer:
         self.followers.answered(sender, message.slot, self._learner.prefix)
 
     def _won_slot(self, tenure: Tenure, slot: Slot) -> None:
-        self.followers.chosen(tenure.flights[slot].mask)
+        self.followers.spares.chosen(tenure.flights[slot].mask)
         self._choose_in_order(tenure)
 
     def _choose_in_order(self, tenure: Tenure) -> None:
@@ -223,7 +223,7 @@ class Proposer:
             slot = Slot(learner.prefix + 1)
             del tenure.flights[slot]
             if tenure is self.tenure:
-                self.followers.decided(slot, flight.value)
+                self.followers.spares.decided(slot, flight.value)
             if tenure.changing and may_change_set(flight.value):
                 self.followers.broadcast_commit(slot)  # this value ends the ballot
             learner.choose(slot, flight.value)
@@ -283,7 +283,7 @@ class Proposer:
 
     def hedge(self) -> None:
         """Ask the spare followers to vote, at the time in ``Host.hedges``."""
-        self.followers.hedge(self._learner.prefix)
+        self.followers.spares.hedge(self._learner.prefix)
 
     def is_idle(self) -> bool:
         """Return whether this node leads, and ``tick`` has nothing to do."""
