@@ -170,7 +170,7 @@ def test_limits_survive_a_snapshot() -> None:
         None,
         node.wall_ms,
         None,
-        set,
+        None,
     )
     assert fresh.next_deadline() is None
     fresh.leader_changed(node.groups[GROUP])

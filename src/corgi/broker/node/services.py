@@ -92,6 +92,7 @@ from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.limits import Limits
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.queues.settlement.receipts import Receipts
+from corgi.broker.queues.settlement.retention_holds import RetentionHolds
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.shares.service import Shares
 from corgi.broker.queues.steering.backoffs import Backoffs
@@ -288,6 +289,7 @@ class Services:
         self.revocations = Revocations(node)
         endings = Endings(node, self.led_partitions, self.revocations, self.end_notices, letters)
         self.boundaries = Boundaries(node, node.values.read)
+        holds = RetentionHolds(node, self.led_partitions, lambda: node.disk_space.restricted)
         self.limits = Limits(
             node,
             self.router,
@@ -295,13 +297,13 @@ class Services:
             endings,
             node.timekeeper.deletion_ms,
             self.boundaries,
-            lambda: node.disk_space.restricted,
+            holds,
         )
         self.retention = Retention(
             node,
             node.timekeeper.deletion_ms,
             self.boundaries,
-            lambda group, log, start: self.flows.hold_results(group, log, self.limits.hold(group, log, start)),
+            lambda group, log, start: self.flows.hold_results(group, log, holds.hold(group, log, start)),
             node.disk_space.history_limits,
         )
         self.expiry = Expiry(node, self.led_partitions, endings)

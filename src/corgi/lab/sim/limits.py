@@ -59,7 +59,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.key_index.census": {"STEP_POSTINGS": (2, 16), "SCALAR_MAX": (0, 2), "FIND_STEP": (1, 4)},
     "core.state.retry_table": {"PAGE_ENTRIES": (1, 2)},
     "broker.queues.endings": {"SPANS_MAX": (1, 3), "NOTICED_MAX": (1, 3)},
-    "broker.queues.settlement.limits": {"DROPPED_MAX": (1, 6), "HELD_MAX": (1, 3), "LETTERS_MAX": (2, 5)},
+    "broker.queues.settlement.limits": {"DROPPED_MAX": (1, 6), "LETTERS_MAX": (2, 5)},
+    "broker.queues.settlement.queue_lengths": {"HELD_MAX": (1, 3)},
     "broker.queues.settlement.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
     # Each of the next four limits the timers of one Paxos round. With smaller values, the workload outruns a slow link.
     "broker.delays.release": {"TIMERS_PER_COMMAND": (4, 6), "READ_AHEAD_TIMERS": (4, 6), "VISITS_PER_TURN": (5, 8)},

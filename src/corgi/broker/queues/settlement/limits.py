@@ -3,28 +3,28 @@
 It settles them for each consumer group, as a worker would, and never takes a message that is in flight. Queues are
 counted periodically, so a length limit may be exceeded for a while. A message that is too old is withheld from the
 moment that is noticed. With ``queue_dead_letters``, expired messages go to the dead letters, and so do unsettled
-messages that retention is about to delete.
+messages that retention is about to delete (``retention_holds``).
 
 Invariant: a check takes bounded steps, and checks take a bounded share of the time.
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
-from itertools import filterfalse, islice
+from collections.abc import Callable, Collection, Iterator
+from itertools import islice
 from typing import override
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.ids import Offset, TopicId
 from corgi.base.jobs.settlements import Cause
 from corgi.base.topics.setting_values import UNLIMITED
-from corgi.broker.key_index.census import open_counts, open_offsets
-from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.endings import Endings, Order
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import EXPIRED, portion
-from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, awaited_groups, has_limits, reads_by_offset
+from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, has_limits, reads_by_offset
+from corgi.broker.queues.settlement.queue_lengths import oldest_surplus, too_long
+from corgi.broker.queues.settlement.retention_holds import RetentionHolds
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -33,14 +33,12 @@ from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.partitions.reclaim import decided_end, is_awaited
-from corgi.core.state.queues.settled import Settled
 from corgi.core.state.queues.settlement_records import SettledKey
 
 CHECK_S = 1.0
 READ_AHEAD_MS = 2_500  # a chunk's directory is requested this long before its first message is too old
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
 DROPPED_MAX = 50_000  # surplus messages of one check
-HELD_MAX = 5_000  # messages in flight among the oldest of a queue
 LETTERS_MAX = 10_000  # messages of one group that wait to become dead letters
 LETTERS_APART_S = 0.02  # between two commands with dead letters
 RETENTION = b"expired: it was not handled within retention_ms or retention_bytes"
@@ -65,7 +63,7 @@ class _Checks:
 
 
 class Limits(Service):
-    """``deletion_ms`` returns the time by which ages are judged, ``disk_full`` the Paxos groups without disk space."""
+    """``deletion_ms`` returns the time by which ages are judged."""
 
     def __init__(
         self,
@@ -75,7 +73,7 @@ class Limits(Service):
         endings: Endings,
         deletion_ms: Callable[[], int],
         boundaries: Boundaries,
-        disk_full: Callable[[], Container[GroupId]],
+        holds: RetentionHolds,
     ) -> None:
         self._host = host
         self._router = router
@@ -83,57 +81,18 @@ class Limits(Service):
         self._endings = endings
         self._deletion_ms = deletion_ms
         self._boundaries = boundaries
-        self._disk_full = disk_full
+        self._holds = holds
         self._expected_groups = ExpectedGroups(host, led)
         self._limited: dict[str, TopicId] = {}
         self._begun = False
         self._checks: dict[GroupConsumers, _Checks] = {}
         self._young: dict[PartitionLog, tuple[int, int]] = {}  # the last time and offset of the age limit
-        self._overdue: dict[PartitionLog, Offset] = {}  # where retention wants each held partition to start
         self._check_at = 0.0
         led.when_ended.append(self._ended)
         led.when_created.append(self._withhold_old)
         led.when_reset.append(self._forget)
         led.when_settled.append(self._check_new)
         led.when_reopened.append(self._count_again)
-
-    def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
-        """Return how far retention may move the log start now. The rest waits for its dead letters and share locks.
-
-        On a full disk nothing is held, because no dead letter can be stored until retention has freed space.
-        """
-        self._overdue.pop(log, None)
-        part = self._led.partitions.get((log.topic, log.partition))
-        if part is not None:
-            part.deleting_to = Offset(0)
-        if start <= log.start or not log.settings.queues or group.id in self._disk_full():
-            return start
-        sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
-        if log.settings.queue_dead_letters:
-            awaited = [name for name, settled in sets.items() if is_awaited(log, name, settled)]
-            owed = [name for name in awaited if not reads_by_offset(group.machine, log, name)]
-            first = min([sets[name].next_open(log.start) for name in owed], default=start)
-            if awaited_groups(group.machine, log):
-                first = log.start
-            if first < start:
-                self._overdue[log], start = start, first
-        return self._before_locks(group, log, part, sets.values(), start)
-
-    def _before_locks(
-        self, group: PaxosGroup, log: PartitionLog, part: Partition | None, sets: Iterable[Settled], start: Offset
-    ) -> Offset:
-        """Keep the messages that members of share groups hold, and stop delivering the others before ``start``.
-
-        A new leader needs a locked message to know which queue must wait, because a Kafka client cannot report that.
-        """
-        now_ms = self._host.elapsed_ms(group.id)
-        runs = [run for settled in sets for run in settled.tries.leases(now_ms)]
-        locked = [Offset(max(first, log.start)) for first, end, _ in runs if end > log.start]
-        if part is not None:
-            part.deleting_to = start
-            for work in part.works.values():  # these leases may not be in the log yet
-                locked += [at for taker in (work.timed, *work.shares.values()) for at in taker.out]
-        return min([start, *[offset for offset in locked if offset >= log.start]])
 
     @override
     def topics_changed(self, names: Collection[str]) -> None:
@@ -178,7 +137,6 @@ class Limits(Service):
                 self._led.with_partition(key.topic, key.partition, self._check, lambda _error, _text: None)
 
     def _ended(self, part: Partition, _error: int, _text: str) -> None:
-        self._overdue.pop(part.log, None)
         self._young.pop(part.log, None)
         for work in part.works.values():
             self._forget(work)
@@ -206,7 +164,7 @@ class Limits(Service):
             if checks.busy:
                 continue
             if not checks.letters:
-                overdue = self._overdue.get(log, young) if is_awaited(log, name, work.dispatch.settled) else young
+                overdue = self._holds.overdue.get(log, young) if is_awaited(log, name, work.dispatch.settled) else young
                 self._expire_before(work, max(young, overdue))
             decided = _expirable_end(work)
             if checks.letters:
@@ -267,57 +225,22 @@ class Limits(Service):
         waiting = dispatch.settled.count_open(first, end)
         keep = log.settings.queue_dead_letters
         budget = LETTERS_MAX if keep else DROPPED_MAX
-        too_long = (yield from self._too_long(work, first, end, length_max, budget)) if waiting > length_max else []
+        names = (yield from too_long(work, first, end, length_max, budget)) if waiting > length_max else []
         chosen: list[Offset] = []
-        for name in too_long:
+        for name in names:
             if len(chosen) >= budget or self._checks.get(work) is not checks:
                 break
-            chosen += yield from self._surplus(work, name, (first, end), length_max, budget - len(chosen))
+            surplus = yield from oldest_surplus(work, name, (first, end), length_max, budget - len(chosen))
+            chosen += dispatch.withheld.add(surplus, self._until_ms())
         checks.busy = False
         checks.at = self._host.clock.now() + waiting / COUNTED_PER_S
-        if too_long:  # messages in flight can return to their queue
+        if names:  # messages in flight can return to their queue
             checks.counted = None
         if keep and chosen:
             checks.letters.extend(sorted(chosen))
             self._check_soon()
         elif chosen and self._checks.get(work) is checks:
             self._host.driver.spawn(self._drop(work, checks, set(chosen)))
-
-    @staticmethod
-    def _too_long(
-        work: GroupConsumers, first: Offset, end: Offset, length_max: int, limit: int
-    ) -> Generator[None, None, list[int]]:
-        """Return up to about ``limit`` queues that have more than ``length_max`` unsettled messages."""
-        found: dict[int, None] = {}
-        last_name = last_count = 0
-        for names, counts in open_counts(index_of(work.part), work.dispatch.settled, first, end):
-            if len(names):
-                counts[0] += last_count if names[0] == last_name else 0
-                last_name, last_count = int(names[-1]), int(counts[-1])
-                found.update(dict.fromkeys(filterfalse(is_keyless, names[counts > length_max].tolist())))
-            if len(found) >= limit:
-                break
-            yield
-        return list(found)
-
-    def _surplus(
-        self, work: GroupConsumers, name: int, within: tuple[Offset, Offset], length_max: int, limit: int
-    ) -> Generator[None, None, list[Offset]]:
-        """Withhold and return the oldest waiting messages of a queue, as far as it exceeds its limit."""
-        dispatch = work.dispatch
-        oldest: list[int] = []
-        length = 0
-        for offsets in open_offsets(index_of(work.part), dispatch.settled, name, *within):
-            oldest += offsets[: max(limit + HELD_MAX - len(oldest), 0)]
-            length += len(offsets)
-            yield
-        waiting = [
-            Offset(offset)
-            for offset in oldest
-            if not (dispatch.in_flight.taker_of(offset) or dispatch.settled.has(offset))
-        ]
-        surplus = min(length - (len(oldest) - len(waiting)) - length_max, limit)
-        return dispatch.withheld.add(waiting[: max(surplus, 0)], self._until_ms())
 
     def _until_ms(self) -> int:
         return self._led.steady_ms() + int(SUBMIT_S * 1000)
@@ -332,7 +255,7 @@ class Limits(Service):
         if not some:
             self._check_soon()
             return
-        by_retention = young <= some[0] < self._overdue.get(work.part.log, 0)
+        by_retention = young <= some[0] < self._holds.overdue.get(work.part.log, 0)
         if await self._end(work, checks, set(some), RETENTION if by_retention else EXPIRED):
             self._check_soon()
         else:

@@ -12,8 +12,9 @@ from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.delays import requests, scheduler
 from corgi.broker.delays.requests import DelayRequests
+from corgi.broker.queues.settlement import limits
 from corgi.broker.queues.settlement.leasing import Leasing, Terms
-from corgi.broker.queues.settlement.limits import Limits
+from corgi.broker.queues.settlement.queue_lengths import oldest_surplus
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.topics import retention
 from corgi.core.state.delays.dedup import DedupEntry, DedupIds
@@ -90,12 +91,10 @@ def retain_for_a_tenth() -> Patch:
 
 
 def expire_one_message_too_many() -> Patch:
-    surplus = Limits._surplus
+    def greedy(work: Any, name: int, within: Any, length_max: int, limit: int) -> Any:
+        return oldest_surplus(work, name, within, length_max - 1, limit)
 
-    def greedy(self: Limits, work: Any, name: int, within: Any, length_max: int, limit: int) -> Any:
-        return surplus(self, work, name, within, length_max - 1, limit)
-
-    return Limits, "_surplus", greedy
+    return limits, "oldest_surplus", greedy
 
 
 _CALM = Options(focus="clocks", faults=("clock-jump",), shrink=False)

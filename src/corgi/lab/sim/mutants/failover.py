@@ -7,7 +7,7 @@ from typing import Any
 from corgi.broker.queues.dispatch.handover import Handover
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement import settling
-from corgi.broker.queues.settlement.limits import Limits
+from corgi.broker.queues.settlement.retention_holds import RetentionHolds
 from corgi.broker.queues.shares import service as shares
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.fence import Unfenced
@@ -46,7 +46,7 @@ def leave_locks_to_expire() -> Patch:
 
 
 def delete_locked_messages() -> Patch:
-    return Limits, "_before_locks", lambda *args: args[-1]
+    return RetentionHolds, "_before_locks", lambda *args: args[-1]
 
 
 FAILOVERS = Options(focus="queue-failovers", shrink=False, queue_features=())

@@ -8,8 +8,8 @@ from corgi.base.ids import Offset
 from corgi.broker.key_index import memtable
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.dispatch.scanner import Scanner
-from corgi.broker.queues.settlement.limits import Limits
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
+from corgi.broker.queues.settlement.retention_holds import RetentionHolds
 from corgi.broker.trace import timeline
 from corgi.core.state.queues.settled import Settled
 from corgi.core.state.queues.settled_sets import SettledSets
@@ -25,7 +25,7 @@ def report_no_deletion() -> Patch:
 
 
 def delete_without_dead_letters() -> Patch:
-    return Limits, "hold", lambda _self, _group, _log, start: start
+    return RetentionHolds, "hold", lambda _self, _group, _log, start: start
 
 
 def fail_when_retention_overtakes() -> Patch:
