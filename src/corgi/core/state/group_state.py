@@ -4,7 +4,7 @@ Invariant: a rejected batch changes nothing, and ``roll_back`` undoes exactly th
 """
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from corgi.base import errors, levels
 from corgi.base.auth.directory import EMPTY
@@ -14,21 +14,16 @@ from corgi.base.batches.batch import (
     HEADER_BYTES,
     LENGTH_OVERHEAD,
     MAGIC,
-    parse_header,
 )
 from corgi.base.batches.batch_digests import DIGEST_FROM, DIGEST_TO, digest_of, is_stated
 from corgi.base.cluster.command import NO_WRITER, Buffer
 from corgi.base.cluster.replica_sets import ReplicaSet
 from corgi.base.errors import CorgiError
 from corgi.base.ids import (
-    CHECKPOINTS,
     DELAY,
-    EVENTS,
     FIRST_USER_TOPIC,
-    GROUPS,
     META,
     SYSTEM_TOPIC_NAMES,
-    TRANSACTIONS,
     Elapsed,
     GroupId,
     LeaderEpoch,
@@ -45,16 +40,14 @@ from corgi.core.state.atomic.queue_transactions import QueueTransactions
 from corgi.core.state.atomic.transaction_records import TransactionRecords
 from corgi.core.state.atomic.transactions import Transactions
 from corgi.core.state.backups import NO_BACKUPS
-from corgi.core.state.consumers.consumer_groups import ConsumerGroups, set_times
-from corgi.core.state.consumers.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
-from corgi.core.state.consumers.group_uses import check_first_worker
+from corgi.core.state.consumers.consumer_groups import ConsumerGroups
+from corgi.core.state.consumers.cursors import Cursors
 from corgi.core.state.delays.dedup import DedupIds
 from corgi.core.state.delays.schedules import Schedules
 from corgi.core.state.delays.timers import Timers
-from corgi.core.state.metadata.nodes import Nodes, has_node_records
+from corgi.core.state.metadata.nodes import Nodes
 from corgi.core.state.metadata.producer_names import ProducerNames
 from corgi.core.state.metadata.topics import Topics
-from corgi.core.state.mirroring.freeze import check_not_frozen
 from corgi.core.state.outcomes import AppendResult, Window
 from corgi.core.state.partitions.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
 from corgi.core.state.partitions.producers import Producer, judge
@@ -63,9 +56,8 @@ from corgi.core.state.partitions.stored_objects import NO_OBJECTS
 from corgi.core.state.queues import job_endings
 from corgi.core.state.queues.ending_ranges import EndingRanges, Reason
 from corgi.core.state.queues.settled import Settled
-from corgi.core.state.queues.settled_sets import SettledSets, check_no_join, is_standby
-from corgi.core.state.queues.settlement_records import SettledKey, as_applied
-from corgi.core.state.queues.trace_notes import TRACE_NOTE
+from corgi.core.state.queues.settled_sets import SettledSets
+from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.core.state.retry_horizon import RetryHorizon
 from corgi.core.state.timeline import Timeline
 
@@ -85,6 +77,7 @@ _CORRUPT = AppendResult(errors.CORRUPT_BATCH, _NOWHERE)
 _NO_TRANSACTION = AppendResult(errors.INVALID_ARGUMENT, _NOWHERE)
 
 Undo = Callable[[], object]
+type View = Callable[[GroupState, Buffer, Offset], Undo]  # see ``views``
 
 assert _FIELDS.size == HEADER_BYTES
 
@@ -99,7 +92,8 @@ class GroupState:
     is being captured, ``before_change`` is called with a partition before its first change in a turn.
     """
 
-    def __init__(self, group: GroupId, groups: int) -> None:
+    def __init__(self, group: GroupId, groups: int, views: Mapping[TopicId, View]) -> None:
+        self._views = views
         self.group = group
         self.groups = groups
         self.applied = Slot(0)
@@ -454,14 +448,14 @@ class GroupState:
     def record_ending(self, key: SettledKey, offsets: Range, reason: Reason) -> None:
         """Record why open jobs have ended without a settlement. It cannot be rolled back."""
         log = self.partitions.get((key.topic, key.partition))
-        if log is not None and self._records_endings(log, key.group) and offsets[0] >= log.start:
+        if log is not None and self.records_endings(log, key.group) and offsets[0] >= log.start:
             self.settled.put_endings(log, job_endings.ended(self.settled.endings_of(log), log, [offsets], reason))
 
     def trimmed(self, log: PartitionLog, first: Offset) -> None:
         """Record that the log start has moved up from ``first``. A standby gets the endings from its primary."""
         self.settled.trimmed(log, first)
         group = log.settings.results_group
-        if self._records_endings(log, group) and (log.mirror is None or group in log.mirror.own):
+        if self.records_endings(log, group) and (log.mirror is None or group in log.mirror.own):
             settled = self.settled.find(SettledKey(group, log.topic, log.partition)) or Settled()
             self.settled.put_endings(log, job_endings.after_deletion(self.settled.endings_of(log), log, settled, first))
 
@@ -471,7 +465,8 @@ class GroupState:
             if log.settings.results_group and log.end:
                 self.settled.put_endings(log, EndingRanges(reopened_to=log.end, recorded_from=log.end))
 
-    def _records_endings(self, log: PartitionLog, group: str) -> bool:
+    def records_endings(self, log: PartitionLog, group: str) -> bool:
+        """Return whether the partition records why the jobs of this consumer group end."""
         return bool(group) and group == log.settings.results_group and self.level >= levels.RECORDED_ENDINGS
 
     def opened(self, topic: TopicId) -> None:
@@ -491,6 +486,10 @@ class GroupState:
     def recording(self) -> None:
         """Start recording an undo log for appends."""
         self._undo = []
+
+    @property
+    def is_recording(self) -> bool:
+        return self._undo is not None
 
     def keep(self) -> None:
         self._undo = None
@@ -515,7 +514,7 @@ class GroupState:
                 self.queue_transactions.appended(log, producer_id, _BATCH(value, at)[-1])
             return None
         undone = self._undo
-        view = _VIEWS.get(log.topic)
+        view = self._views.get(log.topic)
         if view is not None:
             try:
                 undo = view(self, value[at : at + length], log.end)
@@ -533,127 +532,6 @@ class GroupState:
     def _roll_back(self, log: PartitionLog, mark: Mark, stored: int) -> None:
         log.roll_back(mark)
         self.stored = stored
-
-    def _change_topics(self, batch: Buffer, base_offset: Offset) -> Undo:
-        topics = self.topics
-        if topics is None:
-            raise CorgiError("partition-not-open")
-        end_before = topics.end
-        if self.level >= levels.REPLICA_SETS and has_node_records(batch):
-            nodes = self.nodes.commit(self.nodes.stage(batch))
-            topics.end = Offset(base_offset + parse_header(batch).record_count)
-            return lambda: (self.nodes.commit(nodes), topics.commit({}, end_before))
-        changes, end = topics.stage(batch, base_offset, self.level)
-        before = topics.commit(changes, end)
-        names_before = topics.deleted_names
-        if self.level >= levels.REUSED_NAMES:
-            topics.remember_deleted(before)
-
-        def undo() -> None:
-            topics.commit(before, end_before)
-            topics.deleted_names = names_before
-
-        return undo
-
-    def _move_cursor(self, batch: Buffer, _base_offset: Offset) -> Undo:
-        record_key, value = read_checkpoint(batch)
-        if record_key.kind == SETTLEMENT and self.level >= levels.QUEUES:
-            return self._settle(SettledKey(record_key.group, TopicId(record_key.topic), record_key.partition), value)
-        if record_key.kind == TRACE_NOTE and self.level >= levels.TRACE_NOTES:
-            return lambda: None
-        log = self.partitions.get((record_key.topic, record_key.partition))  # type: ignore[arg-type]  # TopicId() is a call
-        if log is not None and log.frozen:
-            raise CorgiError("topic-frozen")
-        cursors = self.cursors
-        key, cursor = cursors.stage(record_key, value, self.partitions, self.log_time_ms, self.level)
-        if cursor is not None and self.consumer_groups.deletion_fences:
-            self.consumer_groups.check_may_commit(key.group, self.level)
-        before, committed_before_ms = cursors.find(key), cursors.committed_ms.get(key.group)
-        reset_number = cursors.reset_numbers.get(key, NO_RESET) if cursor is None else NO_RESET
-        cursors.put(key, cursor)
-        dropped = self.transactions.drop_pending(key, cursors) if cursor is None else None
-        if cursor is not None and self.level >= levels.IDLE_GROUPS:
-            cursors.committed_ms[key.group] = self.elapsed_ms
-        mirror = None if log is None else log.mirror
-        if cursor is None and log is not None and mirror is not None and self.level >= levels.MANY_GROUPS:
-            self.touch(log)
-            log.mirror = mirror.without_copied(key.group, key.slice)
-
-        def undo() -> None:
-            cursors.put(key, before)
-            cursors.number_reset(key, reset_number)
-            if dropped:
-                self.transactions.restore_pending(key, dropped, cursors)
-            if log is not None:
-                log.mirror = mirror
-            set_times(cursors.committed_ms, {key.group: committed_before_ms})
-
-        return undo
-
-    def _settle(self, key: SettledKey, value: bytes | None) -> Undo:
-        settled, log = self.settled, self.partitions.get((key.topic, key.partition))
-        if log is not None and self.level < levels.STANDBY_OWN_GROUPS and is_standby(log, self.level):
-            raise CorgiError("topic-mirrored")
-        if log is not None and log.frozen:
-            raise CorgiError("topic-frozen")
-        if self.consumer_groups.deletion_fences and self.consumer_groups.is_fenced(key.group):
-            check_no_join(value, self.level)
-        after = settled.stage(key, value, log, self.level, self.elapsed_ms, self.queue_transactions)
-        before = settled.find(key)
-        if (before is None or before.unstarted) and after and after.workers and self.level >= levels.SEPARATE_CONSUMERS:
-            check_first_worker(self.cursors, key)
-        settled.put(key, after)
-        if log is None or (log.mirror is None and key.group != log.settings.results_group):
-            return lambda: settled.put(key, before)
-        mirror, endings = log.mirror, settled.endings_of(log)
-        if mirror is not None and self.level >= levels.STANDBY_OWN_GROUPS:
-            self.touch(log)
-            log.mirror = mirror.without_own(key.group) if after is None else mirror.with_own(key.group)
-        if self._records_endings(log, key.group):
-            earlier = before or self.queue_transactions.initial_set(log)._replace(unstarted=True)
-            settlement = None if value is None else as_applied(value, self.level)
-            settled.put_endings(log, job_endings.after_settlement(endings, log, earlier, after, settlement))
-
-        def undo() -> None:
-            settled.put(key, before)
-            settled.put_endings(log, endings)
-            log.mirror = mirror
-
-        return undo
-
-    def _change_transactions(self, batch: Buffer, base_offset: Offset) -> Undo:
-        records = self.transaction_records
-        before = records.commit(records.stage(batch, base_offset, self.elapsed_ms, self.level))
-        return lambda: records.commit(before)
-
-    def _change_timers(self, batch: Buffer, base_offset: Offset) -> Undo:
-        timers = self.timers
-        if self.level < levels.DELAYS:
-            return lambda: None
-        horizon_ms = self.advance_retry_horizon()
-        changes = timers.stage(batch, base_offset, self.elapsed_ms, self.level, horizon_ms)
-        for topic, partition in timers.destinations(changes):
-            check_not_frozen(self.partitions, topic, partition)
-        before = timers.commit(changes, len(batch))
-        self.work += len(before) - 1
-        return lambda: timers.roll_back(before)
-
-    def _name_producers(self, batch: Buffer, _base_offset: Offset) -> Undo:
-        if self._undo is not None:
-            raise CorgiError("invalid-argument", "names of producers are no part of a transaction")
-        if self.level >= levels.PRODUCER_NAMES:
-            self.producer_names.take(batch)
-        return lambda: None
-
-    def _change_group(self, batch: Buffer, base_offset: Offset) -> Undo:
-        groups = self.consumer_groups
-        changes = groups.stage(batch, base_offset, self.level)
-        before = groups.commit(changes)
-        if self.level < levels.IDLE_GROUPS:
-            return lambda: groups.commit(before)
-        times_ms = {name: None if record is None else self.elapsed_ms for name, record in changes.items()}
-        times_before_ms = set_times(groups.written_ms, times_ms)
-        return lambda: (groups.commit(before), set_times(groups.written_ms, times_before_ms))
 
 
 def _answer_when_closed(log: PartitionLog | None, value: Buffer, at: int, length: int) -> AppendResult:
@@ -695,13 +573,3 @@ def _producer_before(log: PartitionLog, producer_id: int) -> Undo:
         return lambda: log.producers.pop(producer_id, None)
     twin = producer.copy()
     return lambda: log.producers.update({producer_id: twin})
-
-
-_VIEWS: dict[TopicId, Callable[[GroupState, Buffer, Offset], Undo]] = {
-    META: GroupState._change_topics,
-    CHECKPOINTS: GroupState._move_cursor,
-    GROUPS: GroupState._change_group,
-    TRANSACTIONS: GroupState._change_transactions,
-    DELAY: GroupState._change_timers,
-    EVENTS: GroupState._name_producers,
-}

@@ -47,6 +47,7 @@ from corgi.core.state.partitions.index import Dropped, PartitionLog
 from corgi.core.state.partitions.offloading import apply_offloaded, apply_ownership
 from corgi.core.state.partitions.reclaim import apply_reclaim
 from corgi.core.state.partitions.spooled import apply_spooled
+from corgi.core.state.views import VIEWS
 
 __all__ = ["AppendResult", "Machine", "Outcome"]
 
@@ -73,7 +74,7 @@ class Machine(GroupState):
     """
 
     def __init__(self, group: GroupId, groups: int) -> None:
-        super().__init__(group, groups)
+        super().__init__(group, groups, VIEWS)
         self._topic_changes = self.topics.watch() if self.topics else {}
         self.digest = _DIGEST_START
         self.was_change = False  # the last applied value was a replica set change, valid or not
