@@ -25,7 +25,7 @@ from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.broker.users import events
 from corgi.broker.users.changes import TOKEN_EDITS_MAX, Changes
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.cli.access.user import _recover
+from corgi.cli.access.node_files import _recover
 from corgi.client.admin.users import _change
 from corgi.client.core.links import Address
 from corgi.client.corgi import connect_with_memory

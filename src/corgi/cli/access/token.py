@@ -8,7 +8,7 @@ lazy import msgspec
 
 from corgi.base.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
-from corgi.cli.access.user import local_time, print_records
+from corgi.cli.access.reports import local_time, print_records
 from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.operations.cluster_gateway_keys import FILE, FileOption

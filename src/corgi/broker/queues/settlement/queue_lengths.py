@@ -1,4 +1,4 @@
-"""Finding the queues that exceed ``queue_messages_max``, and their oldest messages, in bounded steps of the key index."""
+"""Finding the queues that exceed ``queue_messages_max``, and their oldest messages, in bounded steps."""
 
 from collections.abc import Generator
 from itertools import filterfalse

@@ -66,7 +66,7 @@ class Restorer:
     """
 
     def __init__(self, group: GroupId, groups: int) -> None:
-        self.state = Restored(group, groups)
+        self.state = Restored(group, groups, views={})
         self.partitions: dict[tuple[TopicId, int], FrozenLog] = {}
         self._begun = False
         self._wanted: list[tuple[FrozenLog, int, int]] = []  # last partition, expected producer and block counts
