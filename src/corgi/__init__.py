@@ -17,7 +17,8 @@ lazy from corgi.client.admin.groups import (
     GroupUnit,
     OldestMessage,
 )
-lazy from corgi.client.admin.jobs import Cancellation, Job
+lazy from corgi.client.admin.job_records import Job
+lazy from corgi.client.admin.jobs import Cancellation
 lazy from corgi.client.admin.lateness import Lateness
 lazy from corgi.client.admin.mirrors import MirroredGroup, MirroredTopic
 lazy from corgi.client.admin.nodes import ClusterNode, LeaderTransfer, Move, NodeLoad, Placement, Plan

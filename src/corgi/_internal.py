@@ -5,8 +5,9 @@ from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.error_patterns import error_pattern
 from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name
 from corgi.client.admin.job_lookup import JobQueue, Matches, is_stored_id, job_in_any_state, matches_in, search_jobs
+from corgi.client.admin.job_records import parse_job_id
 from corgi.client.admin.job_search import was_sent
-from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
+from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.named_letters import NamedSelection
 from corgi.client.admin.queues import checked_stats, count_messages, count_succeeded, pause_check

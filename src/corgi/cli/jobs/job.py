@@ -16,7 +16,8 @@ from corgi.cli.jobs.queue_controls import ConsumerGroupOption, GroupOption, Queu
 from corgi.cli.messages.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import one_line, plural, printable, say
-lazy from corgi.client.admin.jobs import Cancellation, Job
+lazy from corgi.client.admin.job_records import Job
+lazy from corgi.client.admin.jobs import Cancellation
 lazy from corgi.client.corgi import Corgi
 lazy from corgi.client.pages import Page
 lazy from corgi.client.results.snapshots import cancel_or_refuse

@@ -8,8 +8,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs import end_notices
 from corgi.base.jobs.trace_records import NOTED_ENDINGS
+from corgi.client.admin.job_records import parse_job_id
 from corgi.client.admin.job_search import TASK_ID
-from corgi.client.admin.jobs import Jobs, parse_job_id
+from corgi.client.admin.jobs import Jobs
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.trace.finder import ask_leader, check_partition

@@ -9,8 +9,9 @@ from typing import Literal, NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import dead_letters
 from corgi.client.admin.job_letters import lone_letters
+from corgi.client.admin.job_records import Job, dead_job, delayed_job, parse_job_id
 from corgi.client.admin.job_search import TASK_ID, task_header
-from corgi.client.admin.jobs import Job, Jobs, dead_job, delayed_job, parse_job_id
+from corgi.client.admin.jobs import Jobs
 from corgi.client.job_ids import is_submitted, named
 from corgi.client.messages import size_of
 from corgi.client.pages import PAGE_BYTES, Load, Page
@@ -80,7 +81,7 @@ async def job_in_any_state(jobs: Jobs, id_: str, group: str) -> Job | None:
     trace = await _last_trace(Traces(jobs._shell), id_)
     if trace is None:
         return None
-    message, route = trace.message, await jobs._route(trace.message.topic)
+    message, route = trace.message, await jobs._listing.route(trace.message.topic)
     if not trace.stored:
         origin = dead_letters.OFFSET, b"%d" % message.offset
         letters = await lone_letters(jobs._shell, route, group, header=origin, limit=JOBS_MAX)
@@ -90,15 +91,15 @@ async def job_in_any_state(jobs: Jobs, id_: str, group: str) -> Job | None:
         job = delayed_job(trace.timer, message, trace.events)
     else:
         traced = await Traces(jobs._shell).infos_of(route, [Hit(0, message.partition, message.offset)])
-        job = next(iter(await jobs._described(route, group, None, traced, Load(inf))), None)
+        job = next(iter(await jobs._listing.described(route, group, None, traced, Load(inf))), None)
     if job is None and (task_id := task_header(message, TASK_ID)):
-        return next(iter((await jobs._matching(route.name, group, None, task_id=task_id, limit=1)).items), None)
+        return next(iter((await jobs._listing.matching(route.name, group, None, task_id=task_id, limit=1)).items), None)
     return job
 
 
 async def matches_in(jobs: Jobs, queue: JobQueue, text: str, by: By, after: str | None, limit: int) -> Page[Match]:
     """Return a page of one queue's jobs with this key or this task ID."""
-    search = partial(jobs._matching, queue.topic, queue.group, None, after=after, limit=limit)
+    search = partial(jobs._listing.matching, queue.topic, queue.group, None, after=after, limit=limit)
     page = await (search(key=text.encode(errors="surrogateescape")) if by == "key" else search(task_id=text))
     return Page([Match(queue, (queue.has_results and job.job_id) or job.id, job) for job in page.items], page.next)
 

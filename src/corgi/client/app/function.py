@@ -20,7 +20,7 @@ from corgi.client.messages import Message
 from corgi.client.pages import Page
 from corgi.client.results.job import JobStatus, SubmittedJob
 from corgi.client.results.options import OutboxJobOptions, RequestOptions, SubmitOptions
-lazy from corgi.client.admin.jobs import AnyState
+lazy from corgi.client.admin.job_records import AnyState
 lazy from corgi.client.app.context import Context
 lazy from corgi.client.app.declarations import GROUP, FunctionQueue, missing_topic, resolve
 lazy from corgi.client.app.link import Link

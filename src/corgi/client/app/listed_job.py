@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any, override
 
-from corgi.client.admin.jobs import AnyState, Job
+from corgi.client.admin.job_records import AnyState, Job
 from corgi.client.arguments import as_datetime
 from corgi.client.messages import Message
 

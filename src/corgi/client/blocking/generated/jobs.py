@@ -1,7 +1,8 @@
 """Generated from ``corgi.client.admin.jobs``. Do not edit; run ``make docs ARGS=--write``."""
 
 from corgi.client.admin.finished_jobs import FinishedJob, FinishedState
-from corgi.client.admin.jobs import AnyState, Cancellation, Job, WaitingState
+from corgi.client.admin.job_records import AnyState, Job, WaitingState
+from corgi.client.admin.jobs import Cancellation
 from corgi.client.admin.jobs import Jobs as AsyncJobs
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.pages import Page
