@@ -12,8 +12,9 @@ from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.base.jobs.job_results import State
 from corgi.client.flows.replay.children import Call, Child, Children, report_of
 from corgi.client.flows.replay.errors import StepError
-from corgi.client.flows.replay.flow import Flow, Operation
+from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.generated import replayed_value
+from corgi.client.flows.replay.operations import Operation
 from corgi.client.flows.replay.turns import Wait
 from corgi.client.job_ids import parse_id
 from corgi.client.journals.journal import Journal
@@ -147,7 +148,7 @@ class _Calling:
             is_submitted = self._own(EntryKind.SUBMITTED) is not None
             route, marks = await children.route(creates=not is_submitted), dict(flow.updates.marks)
             if self._own(EntryKind.CALL) is None and route is not None:
-                flow.check_limit(name, len(self._call.jobs))
+                flow.operations.check_limit(name, len(self._call.jobs))
                 await flow.update(children.entry(route, generation, self._repeated_positions()))
             else:
                 await flow.update()  # after ``marks``

@@ -27,7 +27,8 @@ from corgi.client.flows.replay.callers import callers_of
 from corgi.client.flows.replay.checkpoint_rows import Checkpoint, CheckpointTable, State
 from corgi.client.flows.replay.checkpoint_sweeps import sweep
 from corgi.client.flows.replay.errors import StepError, as_final
-from corgi.client.flows.replay.flow import Flow, Operation
+from corgi.client.flows.replay.flow import Flow
+from corgi.client.flows.replay.operations import Operation
 from corgi.client.flows.replay.step_work import InThread
 from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.tries import NO_OPTIONS, StepOptions, Tries
@@ -169,7 +170,7 @@ class _TransactionTries(Tries):
         """Take the module's steps. ``outcome`` calls this again if another attempt has taken the row away."""
         flow, job, token = self._flow, self._flow.job, self._journal.token
         flow.refuse_if_stored(EntryKind.CALL, self._name)
-        flow.check_limit(self._name, 1)
+        flow.operations.check_limit(self._name, 1)
         policy, _ = self._options.validated(flow.updates.shell.chance)
         await flow.start(self._operation)
         await self._tidy(sweep(flow.updates, self._call.database.identity, job.topic, self._statements))

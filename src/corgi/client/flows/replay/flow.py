@@ -1,22 +1,19 @@
 """The flow of one attempt: the state that its operations share.
 
-An operation runs only if the journal lacks its outcome. ``turns`` orders the operations, ``setbacks`` keeps
-their failures, and ``idleness`` suspends the attempt when all of them wait.
+An operation runs only if the journal lacks its outcome. ``operations`` names them, ``turns`` orders them,
+``setbacks`` keeps their failures, and ``idleness`` suspends the attempt when all of them wait.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import takewhile
 from math import inf
 from typing import Any, cast
 
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
@@ -24,52 +21,25 @@ from corgi.client.consume.handlers.lending import LendingRunner
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.flows.replay import older_code
 from corgi.client.flows.replay.branches import Branch, Branches, outside_branches
-from corgi.client.flows.replay.errors import StepError, as_final, leaves
+from corgi.client.flows.replay.errors import StepError, leaves
 from corgi.client.flows.replay.idleness import LINGERING_ENTRIES, EndedIdleness, Idleness
 from corgi.client.flows.replay.journal_updates import JournalUpdates, token_of_flow
 from corgi.client.flows.replay.lingering import LINGER_S
+from corgi.client.flows.replay.operations import Operation, Operations
 from corgi.client.flows.replay.setbacks import Setback, Setbacks, retry_entry
 from corgi.client.flows.replay.turns import Turns, Wait
-from corgi.client.journals.requests import step_name
 from corgi.client.tasks import start_task
-from corgi.client.values.supplements import supplemented
 
 Seal = Callable[[], Awaitable[None]]
 ENTRIES_PER_UPDATE = 100
 NOTE_AFTER_S = 0.02  # most cancellations are gone past by then, or have failed the attempt
-_CAN_FAIL_LATER = (EntryKind.CALL, EntryKind.WAIT)
 _MISUSES = ("invalid-argument", "codec", "record-too-large")
 
 
-@dataclass(slots=True)
-class Operation:
-    """One use of a name. ``generation`` is its try, or -1 until that is known. ``first`` follows earlier uses.
-
-    Attributes:
-        state: That of the entries which end it without a value.
-        action: Its ACTION entry, if it is the action of a saga.
-    """
-
-    name: str
-    kind: EntryKind
-    branch: Branch
-    use: int
-    end: Callable[[Operation, BaseException | None], None]
-    first: int = 0
-    generation: int = -1
-    setback: Setback | None = None
-    state: str = ""
-    action: Entry | None = None
-
-    def __enter__(self) -> Operation:
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self.end(self, error)
-
-
 class Flow:
-    """It belongs to the worker's event loop. ``task`` runs the function, unless a thread does.
+    """Runs one attempt's operations. Use it only on the worker's event loop.
+
+    ``task`` runs the function, unless a thread does.
 
     Attributes:
         interruption: The attempt's exception, once the flow has interrupted its function.
@@ -104,17 +74,16 @@ class Flow:
         self.patches = self.sagas = 0
         self.actions: Counter[str] = Counter()
         self.branches = branches
+        self.operations = Operations(self.journal, branches)
         self._loop = updates.shell.loop
         self._runner = runner
         self._attempt = attempt
         self._task = task
         self._policy = policy
         self._idleness: Idleness | EndedIdleness = Idleness(self, updates, runner, attempt)
-        self.turns = Turns(self._loop, branches, self.journal, self._is_reached, self._idleness)
+        self.turns = Turns(self._loop, branches, self.journal, self.operations.is_reached, self._idleness)
         self._setbacks = Setbacks()
         self._listed: dict[str, Entry] | None = None  # the failures to retry, once the journal is read
-        self._latest: dict[str, Operation] = {}  # by name
-        self._unreceived: dict[str, Operation] = {}
         self._running: dict[int, Branch] = {}  # by the ``id`` of each operation
         self._ended_one: asyncio.Future[None] | None = None
         self._passing: asyncio.Task[None] | None = None
@@ -132,7 +101,7 @@ class Flow:
         """Begin an operation, for a ``with`` block."""
         if self.is_over() or self.turns.is_stopped(branch := self.branches.current()):
             raise asyncio.CancelledError
-        operation = self._new_operation(name, kind, branch)
+        operation = self.operations.begin(name, kind, branch, self._end_operation)
         operation.branch.in_operation = True
         self._running[id(operation)] = operation.branch
         self.turns.active += 1
@@ -143,7 +112,7 @@ class Flow:
     def _end_operation(self, operation: Operation, error: BaseException | None) -> None:
         try:
             if error is None or self.turns.is_stopped(operation.branch):
-                self._unreceived.pop(operation.name, None)
+                self.operations.unreceived.pop(operation.name, None)
             elif isinstance(error, asyncio.CancelledError):
                 self._cancelled(operation)
             elif isinstance(error, CorgiError) and (operation.setback is None or operation.setback.error is not error):
@@ -201,7 +170,7 @@ class Flow:
     def leave_to_newer_code(self) -> None:
         """End the attempt, and raise CancelledError, if the function seems to lack a patch that the flow has taken."""
         now_ms = self.updates.now_ms()
-        if ending := older_code.ending(self.job, self.journal, self.asked_patches, self._is_reached, now_ms):
+        if ending := older_code.ending(self.job, self.journal, self.asked_patches, self.operations.is_reached, now_ms):
             self.interrupt(ending, hides_errors=True)
             raise asyncio.CancelledError
 
@@ -221,22 +190,12 @@ class Flow:
                 self._ended_one = self._loop.create_future()
             await asyncio.shield(self._ended_one)
 
-    def has_reached_all(self) -> bool:
-        """Return whether no stored operation is still to come. A deploy may have removed earlier ones."""
-        is_alone = len(self.branches.live) <= 1
-        return all(self._is_reached(entry) for _, entry in self.journal.own[-1 if is_alone else 0 :])
-
-    def has_reached_none(self, first: int, end: int) -> bool:
-        """Return whether the function has reached no operation that is stored in this range of positions."""
-        later = takewhile(lambda own: own[0] >= first, reversed(self.journal.own))
-        return not any(self._is_reached(entry) for position, entry in later if position < end)
-
     async def begin(self, operation: Operation, new: Callable[[], Entry]) -> Entry:
         """Return the entry with which a try begins. ``new`` makes it if there is none."""
         key = operation.kind, operation.name, operation.generation
         if self.journal.get(*key) is None:
             entry = new()
-            self.check_limit(operation.name, 1)
+            self.operations.check_limit(operation.name, 1)
             await self.start(operation)
             await self.update(entry)
         return cast("Entry", self.journal.get(*key))
@@ -290,7 +249,7 @@ class Flow:
         seal: Seal | None = None,
     ) -> None:
         """Note the stored failure that an operation is about to raise, or without ``error`` to return."""
-        self._unreceived.pop(operation.name, None)
+        self.operations.unreceived.pop(operation.name, None)
         fact = Entry(EntryKind.PASSED, operation.name, generation=operation.generation, state=operation.state)
         setback = self._add_setback(operation, fact, error)
         setback.is_final, setback.seal = is_final, seal
@@ -300,43 +259,6 @@ class Flow:
         if self.journal.get(kind, name) is not None:
             hint = "a step cannot become a call, nor the reverse; restore it, and retry the dead letter"
             raise StepError.mismatch("invalid-step", f"{name!r} was stored as a {kind.name.lower()}", hint)
-
-    def check_limit(self, name: str, count: int) -> None:
-        if not self.journal.has_step(name) and max(self.journal.steps + count, len(self._latest)) > flows.STEPS_MAX:
-            text = f"{name!r} exceeds the limit of {flows.STEPS_MAX} steps and children for one job"
-            raise StepError("too-many-steps", text)
-
-    def _new_operation(self, name: str, kind: EntryKind, branch: Branch) -> Operation:
-        """A name can be used again after a cancellation, and after a step's own failure."""
-        with as_final:
-            earlier = self._latest.get(step_name(name))
-        use = 0 if earlier is None else earlier.use + 1
-        operation = Operation(name, kind, branch, use, self._end_operation)
-        operation.state = flows.OF_WAIT if kind == EntryKind.WAIT else ""
-        if earlier is not None:
-            setback = earlier.setback
-            is_failed_step = setback is not None and setback.fact is not None and earlier.kind == EntryKind.STEP
-            if setback is None or not (setback.is_cancellation or is_failed_step):
-                hint = 'give each step a name of its own, such as f"page-{number}"'
-                raise StepError("invalid-step", f"the name {name!r} is used for two steps", hint=hint)
-            operation.first = max(earlier.generation + (not setback.is_cancellation), earlier.first)
-        self._latest[name] = self._unreceived[name] = operation
-        return operation
-
-    def _is_reached(self, entry: Entry) -> bool:
-        """Return whether the function has begun the use of a name that has stored this entry."""
-        if entry.kind == EntryKind.CANCELLED and self.journal.cancellation(entry.name, entry.generation) is not entry:
-            return True  # it is void
-        operation = self._latest.get(entry.name)
-        if operation is None or operation.generation < 0:
-            return False
-        if entry.kind == EntryKind.CANCELLED:
-            return (operation.use, operation.setback is not None) > (entry.generation, False)
-        if entry.kind == EntryKind.ACTION:
-            return operation.action is None or operation.action.generation + 1 >= entry.generation
-        if entry.kind == EntryKind.STEP:
-            return self.journal.get(EntryKind.PASSED, entry.name, operation.generation) is None
-        return operation.generation >= entry.generation
 
     def is_over(self) -> bool:
         return self.turns.is_closed or self.interruption is not None or self._runner.is_interrupted(self._attempt)
@@ -362,7 +284,7 @@ class Flow:
         if not (isinstance(error, StepError) or error.code in _MISUSES):
             self.interrupt(error)
             return asyncio.CancelledError()
-        self._unreceived.pop(operation.name, None)
+        self.operations.unreceived.pop(operation.name, None)
         misuse = error if isinstance(error, StepError) else StepError.of(error)
         self._add_setback(operation, None, misuse)
         return misuse
@@ -503,23 +425,11 @@ class Flow:
                 await self.facts_stored()
                 entries = [retry_entry(one, self.journal.run) for one in repeated]
                 entries = [one for one in entries if one.kind != EntryKind.CANCELLED or self._is_noted(one)]
-                await self._append([*entries, *self._unreceived_entries(is_letter=is_final or is_last())])
+                await self._append([*entries, *self.operations.unreceived_entries(is_letter=is_final or is_last())])
         return is_final
 
     def explanation(self, error: Exception) -> str:
         return self._setbacks.explanation(error)
-
-    def _unreceived_entries(self, *, is_letter: bool) -> Iterator[Entry]:
-        """Yield the entries by which a retry repeats the operations that fail without the function seeing it."""
-        journal = self.journal
-        for name, operation in self._unreceived.items():
-            generation = operation.generation
-            if operation.setback is not None and operation.setback.is_past:
-                continue
-            if (failed := journal.get(EntryKind.FAILED, name, generation)) and failed.state != flows.BACKOFF:
-                yield Entry(EntryKind.FAILURE, name, None, journal.run, failed.text, generation)
-            elif is_letter and operation.kind in _CAN_FAIL_LATER and journal.has_step(name):
-                yield Entry(EntryKind.PENDING, name, None, journal.run, generation=generation)
 
     def end(self, *, is_postponed: bool) -> None:
         self.turns.close()
@@ -528,28 +438,10 @@ class Flow:
         self.turns.detach(self._idleness)
         self._setbacks.clear()
         self._task = self.failure = self.turns.stopper = None
-        self._latest, self._unreceived = {}, {}
+        self.operations.clear()
         if self._noting is not None:
             self._noting.cancel()
         for task in self._tasks:
             task.cancel()
         if is_postponed:
             self.updates.keep(self.journal)
-
-
-def decoded[T](decode: Callable[[bytes], T], entry: Entry) -> T:
-    """Return the value in an entry. Raises CorgiError."""
-    return decode(supplemented(entry.value or b"", entry.supplement))
-
-
-def stored_value[T](decode: Callable[[bytes], T], entry: Entry, name: str) -> T:
-    """Like ``decoded``, for a value that the function may have had before."""
-    try:
-        return decoded(decode, entry)
-    except CorgiError as error:
-        raise unfit(name, error) from error.__cause__
-
-
-def unfit(name: str, error: CorgiError) -> StepError:
-    text = f"the stored value of {name!r} does not fit its type: {error.message}"
-    return StepError.mismatch("codec", text, "make the type accept it, and retry the dead letter")

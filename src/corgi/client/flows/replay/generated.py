@@ -13,7 +13,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.codecs import Codec, codec_for
-from corgi.client.flows.replay.flow import Flow, decoded, stored_value
+from corgi.client.flows.replay.flow import Flow
+from corgi.client.flows.replay.stored_values import decoded, stored_value
 from corgi.client.value_types import ValueType
 from corgi.client.values.factories import Path, generated_fields
 from corgi.client.values.parts import with_parts

@@ -14,9 +14,9 @@ async def patched(flow: Flow, name: str) -> bool:
         with flow.operation(f"patch {flow.patches}", EntryKind.PATCH) as operation:
             await flow.load()
             if flow.journal.get(EntryKind.PATCH, name) is None:
-                flow.check_limit(name, 1)
+                flow.operations.check_limit(name, 1)
                 await flow.facts_stored()
                 await flow.turns.start_patch(operation.branch)
-                await flow.update(Entry(EntryKind.PATCH, name, number=int(flow.has_reached_all())))
+                await flow.update(Entry(EntryKind.PATCH, name, number=int(flow.operations.has_reached_all())))
         stored = cast("Entry", flow.journal.get(EntryKind.PATCH, name))
     return bool(stored.number)

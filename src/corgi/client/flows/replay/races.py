@@ -8,7 +8,8 @@ from functools import cache
 from corgi.base.jobs.flows import EntryKind
 from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.replay.errors import StepError
-from corgi.client.flows.replay.flow import Flow, stored_value
+from corgi.client.flows.replay.flow import Flow
+from corgi.client.flows.replay.stored_values import stored_value
 from corgi.client.flows.replay.tries import NO_OPTIONS, step
 from corgi.client.tasks import start_task
 from corgi.client.value_types import ValueType

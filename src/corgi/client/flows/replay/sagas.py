@@ -120,7 +120,7 @@ class OpenSaga:
             return None
         actions = [self._journal.position(one) for one in self._journal.actions if one.number == self.number]
         last = max([position for position in actions if position < stop], default=None)
-        return None if last is not None and self._flow.has_reached_none(last, stop) else stop
+        return None if last is not None and self._flow.operations.has_reached_none(last, stop) else stop
 
     def reaches_to(self) -> int:
         """Every operation that was stored before the undoing had begun before the stop."""

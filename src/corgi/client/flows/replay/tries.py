@@ -11,8 +11,9 @@ from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.retry_policy import BACKOFF, BACKOFF_MAX, RetryPolicy, error_text
 from corgi.client.flows.replay.errors import StepError, as_final
-from corgi.client.flows.replay.flow import Flow, Operation
+from corgi.client.flows.replay.flow import Flow
 from corgi.client.flows.replay.generated import replayed_value
+from corgi.client.flows.replay.operations import Operation
 from corgi.client.flows.replay.stored_errors import decode_error, encode_error
 from corgi.client.flows.replay.transactions import UnreplayableError
 from corgi.client.flows.replay.turns import Wait
@@ -63,7 +64,7 @@ async def step(
             await flow.load()
         journal, tries = flow.journal, None
         if options is NO_OPTIONS and not journal.has_step(name) and flow.starts_at_once(operation):
-            flow.check_limit(name, 1)
+            flow.operations.check_limit(name, 1)
             await (tries := Tries(flow, operation, type_, work, options)).run(None, None)
         if (stored := journal.get(EntryKind.STEP, name)) is not None and flow.receives_at_once(operation):
             return replayed_value(flow, type_, stored, name)
@@ -123,7 +124,7 @@ class Tries:
     async def _try(self) -> None:
         flow, name, known = self._flow, self._name, self._journal.count
         flow.refuse_if_stored(EntryKind.CALL, name)
-        flow.check_limit(name, 1)
+        flow.operations.check_limit(name, 1)
         is_plain = self._options is NO_OPTIONS
         policy, timeout_s = (None, None) if is_plain else self._options.validated(flow.updates.shell.chance)
         await flow.start_work(self._operation)

@@ -9,7 +9,9 @@ from corgi.base.jobs import flows
 from corgi.base.jobs.flows import BY_TIME, Entry, EntryKind
 from corgi.client.flows.replay import generated
 from corgi.client.flows.replay.errors import StepError, WaitTimeoutError
-from corgi.client.flows.replay.flow import Flow, Operation, decoded, unfit
+from corgi.client.flows.replay.flow import Flow
+from corgi.client.flows.replay.operations import Operation
+from corgi.client.flows.replay.stored_values import decoded, unfit
 from corgi.client.flows.replay.turns import Wait
 from corgi.client.value_types import ValueType
 
