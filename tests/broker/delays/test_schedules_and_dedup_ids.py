@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
+from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.base.records import encode_batch
 from corgi.core.state.fingerprint import fingerprint
@@ -109,7 +110,7 @@ def test_node_with_an_empty_disk_denies_no_feature_before_it_hears_from_a_peer()
     for other in world.nodes.keys() - {emptied}:
         world.partition(emptied, other)
     world.kill(emptied)
-    del world.levels[emptied]
+    world.levels[emptied] = levels.FIRST, frozenset()
     world.incarnations[emptied] = b"a new empty disk"
     world.start(emptied, wiped=True, recovering=True)
     requests = ListSchedules(), CreateTopic("other", 1, {"queues": "true"}), SetGroups(3)

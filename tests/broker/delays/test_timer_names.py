@@ -125,10 +125,11 @@ def test_timer_without_its_key_is_refused_after_the_activation(monkeypatch):
 
 def test_both_kinds_survive_the_activation_and_a_restart_from_a_snapshot(monkeypatch):
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
-    with monkeypatch.context() as patch:
-        patch.setattr(levels, "PARTITION_TIMER_NAMES", levels.NEWEST + 1)
-        world = NamedTimers()
-        assert world.publish(0).timer == world.by_name
+    monkeypatch.setattr(levels, "SERVED", levels.NEWEST - 1)
+    monkeypatch.setattr(levels, "PARTITION_TIMER_NAMES", levels.NEWEST)
+    world = NamedTimers()
+    assert world.publish(0).timer == world.by_name
+    world.raise_level()
     assert not world.publish(1).duplicate
     for node in world.nodes.values():
         node.storage.snapshots.demand(0)

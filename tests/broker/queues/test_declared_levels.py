@@ -52,7 +52,7 @@ def test_node_without_its_data_lets_the_client_retry() -> None:
     cluster = QueueCluster()
     follower = max(cluster.nodes.keys() - {cluster.leader()})
     cluster.kill(follower)
-    del cluster.levels[follower]
+    cluster.levels[follower] = levels.FIRST, frozenset()
     cluster.filter = lambda _sender, to, _message: to != follower
     cluster.start(follower, wiped=True, recovering=True)
     assert {code_of(cluster.request(request, member=follower)) for request in FOR_THE_LEADER} == {"unsettled"}
