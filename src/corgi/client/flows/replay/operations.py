@@ -9,10 +9,10 @@ from itertools import takewhile
 
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind
-from corgi.client.flows.journal import Journal
 from corgi.client.flows.replay.branches import Branch, Branches
 from corgi.client.flows.replay.errors import StepError, as_final
 from corgi.client.flows.replay.setbacks import Setback
+from corgi.client.journals.journal import Journal
 from corgi.client.journals.requests import step_name
 
 _CAN_FAIL_LATER = (EntryKind.CALL, EntryKind.WAIT)
