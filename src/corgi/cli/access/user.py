@@ -28,9 +28,6 @@ corgi user add billing --publish invoices --consume 'orders.*'
 corgi user list""",
     help_format="plaintext",
 )
-for _command in (audit.denials, audit.audit, node_files.check_token, node_files.recover, node_files.entry):
-    app.command(_command, help_epilogue="")
-
 Flag = Annotated[bool, Parameter(negative=())]
 Patterns = Annotated[list[str], Parameter(negative=())]
 UserArgument = Annotated[str, Parameter(help="The user.")]
@@ -324,6 +321,10 @@ def whoami(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
         if not me.enforced:
             say("this node does not require authentication, so everything is allowed")
     return Exit.OK
+
+
+for _command in (node_files.check_token, audit.denials, audit.audit, node_files.recover, node_files.entry):
+    app.command(_command, help_epilogue="")
 
 
 def _require(roles: RoleOptions) -> None:
