@@ -20,7 +20,7 @@ def outdated(monkeypatch):
         lambda mq: mq.publish("jobs", b""),
         lambda mq: mq.submit("jobs", b""),
         lambda mq: mq.run(print, "jobs", group="workers", until_idle=True),
-        lambda mq: mq.run(print, "job*", group="workers", until_idle=True),
+        lambda mq: mq.run(print, "job*", group="others", until_idle=True),
     ],
     ids=["publish", "submit", "run", "pattern"],
 )

@@ -5,10 +5,8 @@ from access_world import produce
 from transactional_producer import Producer, node_at
 
 from corgi.base import levels
-from corgi.base.cluster.command import CommandKind
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.kafka.errors import Code
-from corgi.core.state.commands import encode_feature_level
 from one_node import START_MS
 
 KAFKAJS, NEWER = 7, 9  # versions of Produce
@@ -20,8 +18,8 @@ def batch_at(sequence, *values, times=None, headers=(), codec="none"):
 
 
 class Partition:
-    def __init__(self, version, level=levels.NEWEST, **config):
-        self.world = node_at(level)
+    def __init__(self, version, **config):
+        self.world = node_at(levels.NEWEST)
         self.topic = self.world.node.create("a", config=config)
         self.log = self.world.node.log(self.topic, 0)
         self.client, self.version = self.world.client(), version
@@ -93,12 +91,11 @@ def test_kafkajs_may_repeat_an_aborted_transaction():
 
 
 @pytest.mark.parametrize("version", [KAFKAJS, NEWER])
-def test_batch_from_before_the_level_stays_a_duplicate(version):
-    partition = Partition(version, levels.BATCH_DIGESTS - 1)
-    assert [partition.send(batch_at(0, value)) for value in (b"first", b"other")] == [0, 0]
+def test_batch_from_before_the_level_stays_a_duplicate(version, monkeypatch):
+    partition = Partition(version)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(levels, "BATCH_DIGESTS", levels.NEWEST + 1)
+        assert [partition.send(batch_at(0, value)) for value in (b"first", b"other")] == [0, 0]
     assert not partition.log.producers[7].digests
-    node = partition.world.node
-    for group in node.groups:
-        node.apply(group, [node.command(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.BATCH_DIGESTS))])
     assert [partition.send(batch_at(1, value)) for value in (b"second", b"other")] == [1, 2]
     assert partition.send(batch_at(0, b"other")) == 0
