@@ -62,7 +62,7 @@ async def test_only_crashes_make_a_job_run_alone(mq, name, failures, crashes, ex
     assert await most_at_once(mq, name) == expected
 
 
-@pytest.mark.parametrize(("crashes", "attempts"), [(2, 10), (1, 1)])
+@pytest.mark.parametrize(("crashes", "attempts"), [(2, 10), (2, 1)])
 async def test_suspect_starts_although_another_one_waits_for_it(mq, name, crashes, attempts, caplog, monkeypatch):
     monkeypatch.setattr(suspects, "LAST_ISOLATION_S", suspects.ISOLATION_MIN_S)
     await fill(mq, name, b"parent", b"child")
