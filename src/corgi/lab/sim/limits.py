@@ -57,7 +57,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.key_index.runs": {"BLOCK_POSTINGS": (1, 4), "TOP_KEYS": (1, 4)},
     "broker.key_index.merging": {"FAN_IN": (2, 3), "STEP_POSTINGS": (2, 16)},
     "broker.key_index.census": {"STEP_POSTINGS": (2, 16), "SCALAR_MAX": (0, 2), "FIND_STEP": (1, 4)},
-    "core.state.retry_table": {"PAGE_ENTRIES": (1, 2)},
+    "core.state.queues.retry_table": {"PAGE_ENTRIES": (1, 2)},
     "broker.queues.endings": {"SPANS_MAX": (1, 3), "NOTICED_MAX": (1, 3)},
     "broker.queues.settlement.limits": {"DROPPED_MAX": (1, 6), "LETTERS_MAX": (2, 5)},
     "broker.queues.settlement.queue_lengths": {"HELD_MAX": (1, 3)},
@@ -81,16 +81,16 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "INLINE_POSTINGS_MAX": (1, 10),
     },
     "broker.trace.jobs": {"READ_BATCHES_MAX": (1, 3), "RECORDS_PER_STEP": (1, 5)},
-    "core.state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
-    "core.state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
+    "core.state.queues.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
+    "core.state.snapshots.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
     "client.consume.leases.pending_settlements": {"ENTRIES_MAX": (1, 3)},
     "client.consume.leases.queue_source": {"READER_CREDIT": (1, 3)},
     "client.publish.gathering": {"ALONE_MAX": (0, 1)},
     "broker.queues.steering.joint_cancellation": {"ROUND_MAX": (2, 3)},
     "core.state.packed_table": {"BUCKET_RECORDS": (1, 4), "RUN_BUCKETS": (1, 2)},
-    "core.state.timer_history": {"GENERATION_BYTES_MAX": (1, 40)},
-    "core.state.timer_snapshot": {"ITEMS_PER_SECTION": (1, 4)},
-    "core.state.timers": {"ADDED_MAX": (1, 4)},
+    "core.state.delays.timer_history": {"GENERATION_BYTES_MAX": (1, 40)},
+    "core.state.delays.timer_snapshot": {"ITEMS_PER_SECTION": (1, 4)},
+    "core.state.delays.timers": {"ADDED_MAX": (1, 4)},
 }
 
 Chosen = Mapping[tuple[str, str], int]  # (module, constant) -> value
@@ -110,9 +110,9 @@ def choose(chance: Random, wanted: bool | None) -> Chosen:
             own = Random(f"{salt}/{module}.{name}")  # adding a limit to the table does not change the others
             if own.random() < EACH:
                 chosen[module, name] = own.choice(values)
-    if bits := chosen.get(("core.state.settled", "PIECE_BITS")):
+    if bits := chosen.get(("core.state.queues.settled", "PIECE_BITS")):
         derived = {"PIECE": 1 << bits, "FULL": (1 << (1 << bits)) - 1, "_IN_PIECE": (1 << bits) - 1}
-        chosen |= {("core.state.settled", name): value for name, value in derived.items()}
+        chosen |= {("core.state.queues.settled", name): value for name, value in derived.items()}
     return chosen
 
 
