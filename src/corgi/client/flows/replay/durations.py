@@ -1,5 +1,6 @@
 """The durations of a flow's waits in ms, from the arguments of a function. Each raises StepError."""
 
+from datetime import datetime
 from math import ceil
 
 from corgi.base.jobs.flows import WAIT_MS_MAX
@@ -25,7 +26,8 @@ def left_ms(flow: Flow, time: Time | None, subject: str) -> int:
     if time is None:
         return -1
     with as_final:
-        length_ms = max(ceil(milliseconds(time, subject) - flow.updates.now_ms()), 0)
+        has_fraction = isinstance(time, datetime) and time.microsecond % 1000 > 0  # no wait may end early
+        length_ms = max(ceil(milliseconds(time, subject) + has_fraction - flow.updates.now_ms()), 0)
     if length_ms > WAIT_MS_MAX:
         raise StepError("invalid-argument", f"{subject} can be at most five years ahead, not at {time}")
     return length_ms
