@@ -102,7 +102,7 @@ def _entry(name: str, target: griffe.Object, sources: Sources, owners: dict[str,
         yield from _class(name, target, sources, owners)
         return
     if isinstance(target, griffe.Function):
-        yield _code(_definition(target, name.rpartition(".")[2]))
+        yield _code(_definition(target, name.rpartition(".")[2], sources))
     else:
         yield _code(target.source)
     yield from _docstring(target)
@@ -112,7 +112,7 @@ def _class(name: str, kind: griffe.Class, sources: Sources, owners: dict[str, st
     members = sources.members(kind)
     constructor = members.get("__init__")
     if isinstance(constructor, griffe.Function) and _is_created_by_users(kind):
-        yield _code(_signature(constructor, kind.name).removesuffix(" -> None"))
+        yield _code(_signature(constructor, kind.name, sources).removesuffix(" -> None"))
         yield from _docstring(constructor)
     yield from _docstring(kind)
     public = [member for member in members.values() if not HIDDEN.fullmatch(member.name)]
@@ -128,7 +128,7 @@ def _class(name: str, kind: griffe.Class, sources: Sources, owners: dict[str, st
     for member in own:
         if isinstance(member, griffe.Function):
             yield f"#### {name}.{member.name}"
-            yield _code(_definition(member, member.name))
+            yield _code(_definition(member, member.name, sources))
             yield from _docstring(member)
 
 
@@ -171,13 +171,13 @@ def _type_cell(annotation: object) -> str:
     return "" if annotation is None else f"`{annotation}`".replace(" | ", " or ")
 
 
-def _definition(function: griffe.Function, name: str) -> str:
+def _definition(function: griffe.Function, name: str, sources: Sources) -> str:
     head = f"{'async ' if 'async' in function.labels else ''}def {name}"
-    return _signature(function, head)
+    return _signature(function, head, sources)
 
 
-def _signature(function: griffe.Function, head: str) -> str:
-    parameters = list(_parameters(function))
+def _signature(function: griffe.Function, head: str, sources: Sources) -> str:
+    parameters = list(_parameters(function, sources))
     result = f" -> {function.returns}" if function.returns else ""
     line = f"{head}({', '.join(parameters)}){result}"
     if len(line) <= SIGNATURE_WIDTH:
@@ -185,7 +185,7 @@ def _signature(function: griffe.Function, head: str) -> str:
     return "\n".join([f"{head}(", *(f"    {parameter}," for parameter in parameters), f"){result}"])
 
 
-def _parameters(function: griffe.Function) -> Iterator[str]:
+def _parameters(function: griffe.Function, sources: Sources) -> Iterator[str]:
     kinds = griffe.ParameterKind
     stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}
     previous = None
@@ -198,11 +198,20 @@ def _parameters(function: griffe.Function) -> Iterator[str]:
         if parameter.kind is kinds.keyword_only and previous not in (kinds.keyword_only, kinds.var_positional):
             yield "*"
         star = stars.get(parameter.kind, "")
-        default = "" if star or parameter.default is None else f" = {parameter.default}"
+        default = "" if star or parameter.default is None else f" = {_default(parameter.default, sources)}"
         yield f"{star}{parameter.name}: {parameter.annotation}{default}"
         previous = parameter.kind
     if previous is kinds.positional_only:
         yield "/"
+
+
+def _default(default: str | griffe.Expr, sources: Sources) -> str | griffe.Expr:
+    """Replace the name of a constant by its value, if that is a literal."""
+    if isinstance(default, griffe.ExprName) and default.canonical_path.startswith("corgi."):
+        constant = sources.find(default.canonical_path)
+        if isinstance(constant, griffe.Attribute) and isinstance(constant.value, str):
+            return constant.value
+    return default
 
 
 def _sections(target: griffe.Object) -> list[griffe.DocstringSection]:
