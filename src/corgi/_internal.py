@@ -29,6 +29,7 @@ from corgi.client.arguments import (
 from corgi.client.blocking import green, limits
 from corgi.client.blocking.bridge import call_asynchronous
 from corgi.client.blocking.calls import Call, CallAbandonedError, Calls, ThreadWaiter, Waiter
+from corgi.client.consume.defaults import BATCH, COMMIT_INTERVAL, REBALANCE_TIMEOUT, SESSION_TIMEOUT
 from corgi.client.consume.handlers.supervision import handler_pool
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
@@ -86,13 +87,17 @@ from corgi.wire.queue_bounds import HOT_MAX
 from corgi.wire.transaction_bounds import CHECK_LIMIT_MAX, CHECK_MS_MAX, CHECK_MS_MIN
 
 __all__ = [
+    "BATCH",
     "CHECK_LIMIT_MAX",
     "CHECK_MS_MAX",
     "CHECK_MS_MIN",
+    "COMMIT_INTERVAL",
     "DATABASE_PROVIDERS",
     "DECODER_LOCK",
     "HOT_MAX",
+    "REBALANCE_TIMEOUT",
     "RETRY_OF",
+    "SESSION_TIMEOUT",
     "Call",
     "CallAbandonedError",
     "Calls",

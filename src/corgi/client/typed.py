@@ -17,6 +17,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.consume.defaults import BATCH, BATCH_CONCURRENCY, BATCH_WAIT, CONCURRENCY, READ
 from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
 from corgi.client.consume.handlers.batches import BatchHandler, BlockingBatchHandler
@@ -121,7 +122,7 @@ class Topic[V]:
         start: StartAt = "latest",
         partitions: Iterable[int] | None = None,
         prefetch_bytes: int = 0,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> Subscription[V]: ...
     @overload
     def subscribe(self, *, group: str, **options: Unpack[GroupOptions]) -> GroupSubscription[V]: ...
@@ -132,7 +133,7 @@ class Topic[V]:
         start: StartAt = DEFAULT_START,
         partitions: Iterable[int] | None = None,
         prefetch_bytes: int = 0,
-        read: Read = "committed",
+        read: Read = READ,
         **options: Any,
     ) -> Subscription[V] | GroupSubscription[V]:
         """Like `Corgi.subscribe`. An invalid value raises `codec`, or in a consumer group is dead-lettered."""
@@ -167,7 +168,7 @@ class Topic[V]:
         end: ReplayTo = "latest",
         *,
         partitions: Iterable[int] | None = None,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> AsyncIterator[Message[V]]:
         """Like `Corgi.replay`. An invalid value raises `codec` during iteration."""
         async for message in self._mq.replay(self.name, start, end, partitions=partitions, read=read):
@@ -178,7 +179,7 @@ class Topic[V]:
         handler: Handler[V] | BlockingHandler[V],
         *,
         group: str,
-        concurrency: int = 64,
+        concurrency: int = CONCURRENCY,
         threads: bool = False,
         stop: asyncio.Event | None = None,
         **options: Unpack[HandlerOptions],
@@ -200,10 +201,10 @@ class Topic[V]:
         handler: BatchHandler[V] | BlockingBatchHandler[V],
         *,
         group: str,
-        batch: int = 500,
-        batch_wait: Duration = "10ms",
+        batch: int = BATCH,
+        batch_wait: Duration = BATCH_WAIT,
         several_per_key: bool = False,
-        concurrency: int = 4,
+        concurrency: int = BATCH_CONCURRENCY,
         threads: bool = False,
         stop: asyncio.Event | None = None,
         **options: Unpack[BatchOptions],

@@ -7,6 +7,7 @@ from typing import Any, Unpack
 from corgi.client.arguments import Duration
 from corgi.client.codecs import Codec
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.consume.defaults import CONCURRENCY
 from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.options import HandlerOptions
 from corgi.client.job_ids import named, parse_id
@@ -76,7 +77,7 @@ class JobTopic[V, R]:
         handler: Handler[V] | BlockingHandler[V],
         *,
         group: str,
-        concurrency: int = 64,
+        concurrency: int = CONCURRENCY,
         threads: bool = False,
         stop: asyncio.Event | None = None,
         **options: Unpack[HandlerOptions],

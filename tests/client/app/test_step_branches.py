@@ -272,7 +272,7 @@ async def test_flow_that_stays_leaves_at_once_when_its_worker_stops(virtual_clus
 
 
 async def test_flows_past_the_limit_of_those_that_stay_are_postponed(virtual_cluster, monkeypatch):
-    monkeypatch.setattr("corgi.client.consume.handlers.lending.LENT_MAX", 2)
+    monkeypatch.setattr("corgi.client.consume.handlers.slots.LENT_MAX", 2)
     app, staying = app_of(virtual_cluster), set()
 
     @app.job(attempts=1)

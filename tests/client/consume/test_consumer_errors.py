@@ -8,8 +8,9 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.client.consume.delivered import Delivered, UnitState
+from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.partitions import streams
+from corgi.client.consume.partitions.units import UnitState
 from waiting import eventually
 
 pytestmark = pytest.mark.long

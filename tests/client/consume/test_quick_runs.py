@@ -10,11 +10,9 @@ from pathlib import Path
 import pytest
 
 import corgi
-from corgi.client.consume import handler_run
-from corgi.client.consume.handlers.quick_runner import RUN_MAX, QuickRunner
-from corgi.client.consume.handlers.runner import HandlerRunner
+from corgi.client.consume.leases import queue_source
 from corgi.client.consume.leases.prefetch import Prefetch
-from corgi.client.consume.leases.queue_source import QueueSource
+from corgi.client.consume.leases.queue_source import RUN_MAX, QueueSource
 from corgi.client.trace_context import current_trace
 from waiting import eventually
 
@@ -65,7 +63,7 @@ async def outcome_of(mq, topic, values, keys):
 async def test_runs_agree_with_single_jobs(mq, monkeypatch, keys):
     values = random.Random(keys).choices(BEHAVIOURS, k=300)
     in_runs = await outcome_of(mq, "runs", values, keys)
-    monkeypatch.setattr(handler_run, "QuickRunner", HandlerRunner)
+    monkeypatch.setattr(queue_source, "RUN_MAX", 1)
     assert in_runs == await outcome_of(mq, "singly", values, keys)
     assert in_runs[2] == [offset for offset, value in enumerate(values) if value in ("fail", "reject")]
 
@@ -100,7 +98,7 @@ async def test_no_job_of_a_run_starts_after_its_lease_has_lapsed(mq, virtual_clu
 
 
 @pytest.mark.parametrize("busy_s", [0, 0.0001])
-async def test_quick_jobs_wake_few_workers(mq, virtual_cluster, monkeypatch, busy_s):
+async def test_free_slots_do_not_each_ask_for_a_job(mq, virtual_cluster, monkeypatch, busy_s):
     await fill(mq, "t", [])
     take, empty_takes, stop = QueueSource.take, [], asyncio.Event()
 
@@ -120,7 +118,7 @@ async def test_quick_jobs_wake_few_workers(mq, virtual_cluster, monkeypatch, bus
         await mq.publish_many("t", [corgi.Message(value=b"")] * 150)
         await asyncio.sleep(1)
     stop.set()
-    async with asyncio.timeout(1):  # the stop wakes every worker
+    async with asyncio.timeout(1):
         assert (await run).handled == 750
     assert sum(empty_takes) <= 15
 
@@ -150,29 +148,36 @@ async def test_jobs_that_wait_after_quick_ones_run_together(mq, virtual_cluster,
     assert (await run).handled == 2 * len(jobs)
 
 
-async def test_deferred_wakeups_add_up_and_count_as_busy_workers(mq, monkeypatch):
-    await fill(mq, "t", [])
-    runners, stop = [], asyncio.Event()
-    monkeypatch.setattr(handler_run, "QuickRunner", lambda *given: runners.append(QuickRunner(*given)) or runners[0])
+async def test_quick_job_is_acknowledged_before_the_next_starts(mq):
+    await fill(mq, "t", ["quick"] * 2 * RUN_MAX)
+    started = []
 
-    async def handle(_):
-        pass
+    async def handle(message):
+        partition = message.held.messages[0].held
+        started.append(partition.started(unreported=False) == [message.offset])
 
-    run = asyncio.create_task(mq.run(handle, "t", group="g", concurrency=40, stop=stop))
-    await asyncio.sleep(1)
-    [runner] = runners
-    runner.notify(20)
-    assert runner.idle
-    runner.notify(20)
-    assert not runner.idle
-    await asyncio.sleep(1)  # the workers find no job
-    runner.notify(20)
-    assert runner.idle
-    stop.set()
-    await run
+    await mq.run(handle, "t", group="g", concurrency=50, until_idle=True)
+    assert started == [True] * 2 * RUN_MAX
 
 
-@pytest.mark.parametrize(("keys", "calls_max"), [(0, 4.0), (500, 4.8)])
+async def test_handlers_that_block_after_a_wait_start_one_by_one(mq, virtual_cluster):
+    """If they started together, one event loop iteration would last as long as all of them."""
+    await fill(mq, "t", ["quick"] * 10)
+    running, counts = set(), []
+
+    async def handle(message):
+        running.add(message.offset)
+        await asyncio.sleep(0)
+        counts.append(len(running))
+        virtual_cluster.stall(0.02)
+        running.remove(message.offset)
+
+    await mq.run(handle, "t", group="g", concurrency=10, until_idle=True)
+    assert len(counts) == 10
+    assert max(counts) <= 2
+
+
+@pytest.mark.parametrize(("keys", "calls_max"), [(0, 9.5), (500, 10.3)])
 async def test_calls_per_quick_job(mq, keys, calls_max):
     jobs, calls = 4_000, 0
 

@@ -10,11 +10,10 @@ _is_used = ContextVar("is_used", default=False)
 
 
 class Interference:
-    """Watches the handlers of one worker. Every second one keeps its task, so that the others can share theirs."""
+    """Watches the handlers of one worker."""
 
     def __init__(self):
         self._kept_tasks = WeakSet()
-        self._attempts = 0
 
     def check_start(self):
         if _is_used.get():
@@ -22,6 +21,4 @@ class Interference:
         if asyncio.current_task() in self._kept_tasks:
             raise Mismatch("a handler runs in a task that another attempt can cancel")
         _is_used.set(True)
-        self._attempts += 1
-        if self._attempts % 2:
-            self._kept_tasks.add(asyncio.current_task())
+        self._kept_tasks.add(asyncio.current_task())

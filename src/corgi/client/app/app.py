@@ -16,6 +16,7 @@ from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.topics.part_names import holds_letters, is_batches_name, is_results_name, is_steps_name
 from corgi.client.admin.queue_controls import QueueLimits
 from corgi.client.arguments import Duration, as_bytes, between, seconds
+from corgi.client.consume.defaults import CONCURRENCY
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY, RetryPolicy
 lazy from corgi.base.jobs.cron import first_time_ms
 lazy from corgi.base.jobs.declarations import Cron
@@ -68,7 +69,12 @@ class App:
     """
 
     def __init__(
-        self, name: str, *, connection: Connecting | None = None, concurrency: int = 64, outbox: Outbox | None = None
+        self,
+        name: str,
+        *,
+        connection: Connecting | None = None,
+        concurrency: int = CONCURRENCY,
+        outbox: Outbox | None = None,
     ) -> None:
         self.outbox = outbox
         self.name = _checked_name(name, "an app")

@@ -17,16 +17,15 @@ lazy from corgi.client.app.declarations import GROUP, prepare_worker
 lazy from corgi.client.app.function_handler import FunctionHandler
 lazy from corgi.client.app.newer_jobs import NewerJobs
 lazy from corgi.client.consume.delivered import Delivered
-lazy from corgi.client.consume.failures import FailureHandler
-lazy from corgi.client.consume.handlers.lending import LendingRunner
-lazy from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunStatistics
+lazy from corgi.client.consume.handlers.outcomes import RunOptions
+lazy from corgi.client.consume.handlers.runner import RunStatistics
+lazy from corgi.client.consume.handlers.slots import Slots
 lazy from corgi.client.consume.handlers.supervision import SupervisedRun, handler_pool
 lazy from corgi.client.consume.handlers.threads import THREADS_MAX
 lazy from corgi.client.consume.leases.queue_source import Survivors
 lazy from corgi.client.consume.options import DEFAULT_START, consume_options
 lazy from corgi.client.consume.retry_policy import RetryPolicy
 lazy from corgi.client.consume.run import run_supervised
-lazy from corgi.client.core.routing import TopicRoute
 lazy from corgi.client.corgi import Corgi
 lazy from corgi.client.flows.replay.journal_updates import JournalUpdates
 lazy from corgi.client.flows.replay.step_work import Hooks
@@ -105,15 +104,16 @@ class AppRun(HandlerRun):
             self._newer[topic].learn(reply)
 
     @override
-    def _new_runner(
-        self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool
-    ) -> HandlerRunner:
-        for topic, function in self._functions.items():
-            failures.topic_policies[topic] = replace(function._execution.policy, chance=self._shell.chance)
-        self._worker.runner = LendingRunner(self._shell, self._run_options, failures, None, targets)
-        self._worker.runner.must_undo = self._must_undo
-        return self._worker.runner
+    def _slots(self, count: int) -> Slots:
+        self._worker.slots = Slots(count)
+        return self._worker.slots
 
+    @override
+    def _topic_policies(self) -> dict[str, RetryPolicy]:
+        chance = self._shell.chance
+        return {topic: replace(one._execution.policy, chance=chance) for topic, one in self._functions.items()}
+
+    @override
     async def _must_undo(self, job: Delivered[bytes]) -> bool:
         state = await self._updates.head_of(job) if self._functions[job.topic]._signature.context_name else None
         return state is not None and bool(state.saga_state)

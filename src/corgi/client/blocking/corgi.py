@@ -45,6 +45,7 @@ from corgi.client.blocking.receiver import Receiver
 from corgi.client.blocking.run import run_in_threads
 from corgi.client.blocking.views import Timer, Timers
 from corgi.client.codecs import Codec, Format
+from corgi.client.consume.defaults import BATCH, BATCH_CONCURRENCY, BATCH_WAIT, READ, THREAD_CONCURRENCY
 from corgi.client.consume.delivered import BlockingDelivered
 from corgi.client.consume.handlers.batches import BlockingBatchHandler
 from corgi.client.consume.handlers.runner import BlockingHandler, RunStatistics
@@ -99,7 +100,7 @@ class Topic[V](TopicForwarders[V]):
         start: StartAt = "latest",
         partitions: Iterable[int] | None = None,
         prefetch_bytes: int = 0,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> Subscription[V]: ...
     @overload
     def subscribe(self, *, group: str, **options: Unpack[GroupOptions]) -> GroupSubscription[V]: ...
@@ -114,7 +115,7 @@ class Topic[V](TopicForwarders[V]):
         handler: BlockingHandler[V],
         *,
         group: str,
-        concurrency: int = 16,
+        concurrency: int = THREAD_CONCURRENCY,
         stop: threading.Event | None = None,
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
@@ -127,10 +128,10 @@ class Topic[V](TopicForwarders[V]):
         handler: BlockingBatchHandler[V],
         *,
         group: str,
-        batch: int = 500,
-        batch_wait: Duration = "10ms",
+        batch: int = BATCH,
+        batch_wait: Duration = BATCH_WAIT,
         several_per_key: bool = False,
-        concurrency: int = 4,
+        concurrency: int = BATCH_CONCURRENCY,
         stop: threading.Event | None = None,
         **options: Unpack[BatchOptions],
     ) -> RunStatistics:
@@ -202,7 +203,7 @@ class Corgi(CorgiForwarders):
         start: StartAt = "latest",
         partitions: Iterable[int] | None = None,
         prefetch_bytes: int = 0,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> Subscription[bytes]: ...
     @overload
     def subscribe(
@@ -224,7 +225,7 @@ class Corgi(CorgiForwarders):
         topic: str | Sequence[str],
         *,
         group: str,
-        concurrency: int = 16,
+        concurrency: int = THREAD_CONCURRENCY,
         stop: threading.Event | None = None,
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
@@ -254,10 +255,10 @@ class Corgi(CorgiForwarders):
         topic: str | Sequence[str],
         *,
         group: str,
-        batch: int = 500,
-        batch_wait: Duration = "10ms",
+        batch: int = BATCH,
+        batch_wait: Duration = BATCH_WAIT,
         several_per_key: bool = False,
-        concurrency: int = 4,
+        concurrency: int = BATCH_CONCURRENCY,
         stop: threading.Event | None = None,
         **options: Unpack[BatchOptions],
     ) -> RunStatistics:

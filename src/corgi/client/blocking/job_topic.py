@@ -6,6 +6,7 @@ from typing import Unpack
 from corgi.client.blocking import limits
 from corgi.client.blocking.generated.job_topic import JobTopicForwarders
 from corgi.client.blocking.run import run_in_threads
+from corgi.client.consume.defaults import THREAD_CONCURRENCY
 from corgi.client.consume.handlers.runner import BlockingHandler, RunStatistics
 from corgi.client.consume.options import HandlerOptions
 
@@ -18,7 +19,7 @@ class JobTopic[V, R](JobTopicForwarders[V, R]):
         handler: BlockingHandler[V],
         *,
         group: str,
-        concurrency: int = 16,
+        concurrency: int = THREAD_CONCURRENCY,
         stop: threading.Event | None = None,
         **options: Unpack[HandlerOptions],
     ) -> RunStatistics:

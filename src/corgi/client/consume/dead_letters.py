@@ -21,7 +21,8 @@ from corgi.base.records import RecordFields, iter_batch
 from corgi.base.support.offset_ranges import contains
 from corgi.base.topics import part_names
 from corgi.base.topics.letter_topics import route_letter
-from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
+from corgi.client.consume.delivered import Delivered, stored_value
+from corgi.client.consume.result_batches import Result, result_in
 from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
 from corgi.client.core.options import ACKS

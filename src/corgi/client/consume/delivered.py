@@ -1,34 +1,62 @@
-"""Messages delivered to a consumer group, and the state of the partitions that they come from."""
-
-from __future__ import annotations
+"""Messages delivered to a consumer group, and the interface through which an application settles them."""
 
 import logging
-from collections import deque
-from collections.abc import Callable, Sequence
-from enum import Enum
-from types import SimpleNamespace, TracebackType
-from typing import Any, Final, NamedTuple, Protocol, Self, override
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, Final, Protocol, Self, override
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import TopicId
-from corgi.base.jobs.trace_records import FailedAttempt
-from corgi.base.records import RecordFields
+from corgi.client.consume.retry_policy import Rejected
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
-from corgi.client.core.attempt_counts import AttemptCounts
-from corgi.client.core.lanes import Lanes
-from corgi.client.core.parked_keys import ParkedKeys
-from corgi.client.core.progress import Progress, Range
-from corgi.client.core.unit_notes import NO_NOTES, PREFIX, UnitNotes, decode_notes
 from corgi.client.job_ids import job_id_of
 from corgi.client.messages import Message
 lazy from corgi.client.arguments import Duration
-lazy from corgi.client.core.routing import TopicRoute
-lazy from corgi.client.publish.transactions import Part
-lazy from corgi.wire.group_messages import Assigned, CommitEntry, CursorInfo, Unit
 
 logger = logging.getLogger("corgi.client")
 ABANDONED: Final = "abandoned"  # the verdict of a handler's copy whose outcome the worker ignores
-Checkpoint = tuple[int, tuple[Range, ...]]
+Decode = Callable[[Message[bytes]], Message[Any]]
+
+
+class Settler[M = Any](Protocol):
+    """Receives the application's calls on a message. Every method raises "not-delivered" after the lease has ended."""
+
+    def settle(self, message: M, verdict: Decision) -> None: ...
+
+    def extend(self, message: M, by: Duration | None) -> None: ...
+
+
+class Holder(Protocol):
+    """The ``held`` of a message: the partition that has leased it, or the attempt whose handler has received it."""
+
+    @property
+    def keeper(self) -> Settler: ...
+
+
+class Detached:
+    """The holder and the settler of messages that have no lease, or no longer have one."""
+
+    def __init__(self, *, at_most_once: bool) -> None:
+        self.at_most_once = at_most_once
+
+    @property
+    def keeper(self) -> Self:
+        return self
+
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
+        if verdict.action is Action.FAIL and (self.at_most_once or message.verdict is not None):
+            logger.warning("%s failed after this consumer lost its partition: %s", location(message), verdict.error)
+        elif verdict is not ACKNOWLEDGE or not self.at_most_once:
+            raise not_delivered(message)
+
+    def extend(self, message: Delivered[Any], by: Duration | None) -> None:
+        if not self.at_most_once:
+            raise not_delivered(message)
+
+    def finished(self, unit: object) -> None:
+        """Do nothing: a unit that is gone commits no offsets."""
+
+
+DETACHED: Final = Detached(at_most_once=False)
 
 
 class Delivered[V](Message[V], gc=False):
@@ -45,7 +73,7 @@ class Delivered[V](Message[V], gc=False):
     """
 
     attempt: int = 1
-    held: Any = None  # the lease: an object whose ``keeper`` is the message's Settler
+    held: Holder = DETACHED
     verdict: Any = None  # not None once the application has settled the message
     _stored_value: bytes | None = None  # survives decoding, for the dead letter
     _suspect: bool = False  # its previous consumer died
@@ -62,7 +90,7 @@ class Delivered[V](Message[V], gc=False):
     @override
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
-        return Delivered, (*message_fields(self), self.attempt, _DETACHED)
+        return Delivered, (*message_fields(self), self.attempt)
 
     @property
     def job_id(self) -> str | None:
@@ -244,6 +272,16 @@ def stored_value(message: Delivered[Any]) -> bytes | None:
     return message._stored_value
 
 
+def decoded_value(decode: Decode, message: Delivered[Any]) -> Any:
+    """Decode the stored value. Raises Rejected if it is invalid, since a retry would not change that."""
+    if message.value is None:
+        return None
+    try:
+        return decode(message).value
+    except CorgiError as error:
+        raise Rejected(str(error)) from error
+
+
 def location(message: Message[Any]) -> str:
     """Identify a message in errors and log lines."""
     return f"{message.topic}/{message.partition} at offset {message.offset}"
@@ -263,191 +301,3 @@ def cannot_postpone() -> CorgiError:
 def cannot_report_progress() -> CorgiError:
     text = "only a handler whose results are stored can report progress"
     return CorgiError("invalid-argument", text, hint="use mq.run with the topic's results_group as its group")
-
-
-class Settler(Protocol):
-    """Receives the application's calls on a message. Every method raises "not-delivered" after the lease has ended."""
-
-    def settle(self, message: Delivered[Any], verdict: Decision) -> None: ...
-
-    def extend(self, message: Delivered[Any], by: Duration | None) -> None: ...
-
-
-class UnitSettler(Settler, Protocol):
-    """The settler of messages that an application iterates over in a consumer group."""
-
-    def finished(self, unit: AssignedUnit) -> None:
-        """Note that messages of the unit were acknowledged."""
-        ...
-
-    @property
-    def at_most_once(self) -> bool:
-        """Whether offsets are committed before their messages are delivered."""
-        ...
-
-
-class Result(NamedTuple):
-    """A record to store atomically with the acknowledgement of the message that caused it."""
-
-    topic: TopicId
-    partition: int
-    fields: RecordFields
-    group: int
-    batch_bytes_max: int
-
-
-def result_in(route: TopicRoute, partition: int, fields: RecordFields) -> Result:
-    return Result(route.topic, partition, fields, int(route.groups[partition]), route.batch_bytes_max)
-
-
-class Finished(NamedTuple):
-    """A message whose results wait for the next commit."""
-
-    offset: int
-    results: tuple[Result, ...]
-    failure: FailedAttempt | None = None  # for traces: it was moved to the dead-letter or retry topic
-
-
-class InFlightCommit(NamedTuple):
-    """A commit that is resent unchanged until its outcome is known."""
-
-    entry: CommitEntry
-    parts: tuple[Part, ...]  # the results
-    two_phase: bool  # some results are in another Paxos group than the unit
-    handed: list[Any]  # at most once: the messages to deliver after this commit
-    finished: Sequence[Finished] = ()  # the messages whose results it has
-
-
-class UnitState(Enum):
-    STARTING = "starting"  # the start offset is not known yet
-    ACTIVE = "active"
-    DRAINING = "draining"  # being handed over or rewound: started messages finish, and no others start
-    GONE = "gone"
-
-
-class AssignedUnit:
-    """A partition, or a slice of one, that is assigned to this consumer.
-
-    Attributes:
-        is_added: The coordinator has reported that the partition was added after the consumer group started.
-        running: Number of messages that the application has received and not settled.
-        ready: Messages that the runner may start, in order.
-        batched: The offsets of messages that have started in a batch, and are still queued in their lanes.
-        finished: Messages whose results wait for the next commit.
-        handed: At most once, the messages that wait for the next commit before they are delivered.
-        failing: The messages that hold their lanes during retries. The runner lists only those that it may park.
-        metadata: The text that is stored with the checkpoint, without the notes.
-        notes: The notes of the last commit, or those that the unit started with.
-    """
-
-    __slots__ = (
-        "batched", "committed", "counts", "failing", "finished", "full", "handed", "has_copies",
-        "head_offsets", "in_flight", "is_added", "keeper", "lanes", "metadata", "notes",
-        "owner_epoch", "parked", "partition", "progress", "ready", "reset", "retry_at", "running", "sending", "slice",
-        "start", "state", "topic", "topic_id", "version",
-    )  # fmt: skip
-
-    def __init__(
-        self, settler: UnitSettler | None, topic: str, key: Unit, owner_epoch: int, version: int, metadata: str
-    ) -> None:
-        """``settler`` is None if the application never sees these messages, but only copies of them."""
-        self.keeper = settler or _Unassigned(at_most_once=False)
-        self.topic = topic
-        self.topic_id, self.partition, self.slice = key
-        self.is_added = False
-        self.owner_epoch = owner_epoch
-        self.version = version
-        self.metadata = metadata
-        self.notes = NO_NOTES
-        self.counts = AttemptCounts()
-        self.parked = ParkedKeys()
-        self.failing: dict[int, Delivered[Any]] = {}
-        self.head_offsets: dict[bytes | None, int] = {}  # of the failing messages by key, for an iterator
-        self.state = UnitState.STARTING
-        self.progress = Progress(0)
-        self.committed: Checkpoint | None = None
-        self.reset = False  # the next commit may move the offset back
-        self.start = 0
-        self.running = 0
-        self.full = False  # backpressure: do not read from this unit
-        self.lanes: Lanes[Delivered[Any]] = Lanes()
-        self.ready: deque[Delivered[Any]] = deque()
-        self.batched: set[int] = set()
-        self.finished: list[Finished] = []
-        self.handed: list[Any] = []
-        self.has_copies = False  # uncommitted results include a dead letter or a retry record
-        self.in_flight: InFlightCommit | None = None
-        self.sending = False  # the commit in flight has no response yet
-        self.retry_at = 0.0
-
-    @property
-    def key(self) -> Unit:
-        return self.topic_id, self.partition, self.slice
-
-    def may_begin(self) -> bool:
-        """Return whether messages of this unit may be started."""
-        return self.state is UnitState.ACTIVE
-
-    def take_cursor(self, cursor: Assigned | CursorInfo) -> None:
-        """Record the cursor that the unit starts from. It keeps its notes of that version, which are not shortened."""
-        if self.notes is NO_NOTES or self.version != cursor.version:
-            self.notes = decode_notes(cursor.metadata, (cursor.offset, cursor.ranges))
-        self.version = cursor.version
-        self.metadata = cursor.metadata.partition(PREFIX)[0]
-
-    def begin(
-        self, offset: int, ranges: tuple[Range, ...] = (), notes: UnitNotes = NO_NOTES, suspects_end: int = 0
-    ) -> None:
-        """Start consuming at a checkpoint. Messages below ``suspects_end`` may have killed the previous owner."""
-        self.start, self.progress = offset, Progress(offset, ranges)
-        self.counts, self.parked = notes.attempt_counts(suspects_end), notes.parked_keys()
-        self.state = UnitState.ACTIVE
-
-    def end(self) -> None:
-        """Mark the unit as gone and drop its references to messages and to the consumer.
-
-        The garbage collector does not traverse messages, so it could not free a cycle that runs through one.
-        """
-        self.state = UnitState.GONE
-        self.keeper = _Unassigned(at_most_once=self.keeper.at_most_once)
-        self.lanes = Lanes()
-        self.failing.clear()
-        self.finished.clear()
-        self.handed.clear()
-        self.progress.open.clear()
-
-
-class _Unassigned:
-    """The settler of a unit that is gone."""
-
-    def __init__(self, *, at_most_once: bool) -> None:
-        self.at_most_once = at_most_once
-
-    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
-        if verdict.action is Action.FAIL and (self.at_most_once or message.verdict is not None):
-            logger.warning("%s failed after this consumer lost its partition: %s", location(message), verdict.error)
-        elif verdict is not ACKNOWLEDGE or not self.at_most_once:
-            raise not_delivered(message)
-
-    def extend(self, message: Delivered[Any], by: Duration | None) -> None:
-        if not self.at_most_once:
-            raise not_delivered(message)
-
-    def finished(self, unit: AssignedUnit) -> None:
-        """Do nothing: a unit that is gone commits no offsets."""
-
-
-_DETACHED = SimpleNamespace(keeper=_Unassigned(at_most_once=False))
-
-
-def is_held(message: Delivered[Any]) -> bool:
-    """Return whether a message of a partition is unsettled and still belongs to this consumer."""
-    return message.offset in message.held.progress.open
-
-
-def check_held(message: Delivered[Any]) -> AssignedUnit:
-    """Return the unit of an unsettled message. Raises "not-delivered"."""
-    if not is_held(message):
-        raise not_delivered(message)
-    unit: AssignedUnit = message.held
-    return unit

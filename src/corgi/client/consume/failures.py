@@ -20,8 +20,9 @@ from corgi.base.support.backoff import Backoff
 from corgi.base.support.formatting import plural
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.dead_letters import DeadLetterWriter
-from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, location
+from corgi.client.consume.delivered import Delivered, cannot_postpone, location
 from corgi.client.consume.failure_reports import FailureReporter, final_failure
+from corgi.client.consume.result_batches import Result
 from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text, retry_request
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, log_exception, traceback_in, traceback_of
@@ -57,8 +58,8 @@ class FailureHandler:
         self.topic_policies: dict[str, RetryPolicy] = {}
         self.retried = 0
         self.dead = 0
-        self.reject_at_leader: Callable[[Delivered[Any], str], Awaitable[bool]] | None = None
-        self.postpone_at_leader: Callable[[Delivered[Any], Postponed], None] | None = None
+        self.reject_at_leader: Callable[[Any, str], Awaitable[bool]] | None = None
+        self.postpone_at_leader: Callable[[Any, Postponed], None] | None = None
         self.reports_rejections = False
         self._shell = shell
         self._writer = DeadLetterWriter(shell, group)

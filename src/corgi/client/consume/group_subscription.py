@@ -3,14 +3,15 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from types import TracebackType
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Duration, StartAt, Time
-from corgi.client.consume.delivered import AssignedUnit, Delivered
+from corgi.client.arguments import Duration, Time
+from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, consume_options
+from corgi.client.consume.options import ConsumeOptions, GroupOptions, consume_options
 from corgi.client.consume.partitions.iteration import GroupIteration
+from corgi.client.consume.partitions.units import AssignedUnit, UnitMessage
 from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, RetryPolicy
 from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.messages import Message
@@ -45,8 +46,8 @@ class Batch[V](list[Delivered[V]]):
         """
         touched: dict[AssignedUnit, None] = {}
         missing = 0
-        for message in self:
-            unit: AssignedUnit = message.held
+        for message in cast("list[UnitMessage]", self):
+            unit = message.held
             if message.verdict is not None:
                 continue
             if message.offset in unit.counts.by_offset and message.offset in unit.progress.open:
@@ -72,7 +73,7 @@ class Batch[V](list[Delivered[V]]):
             return False
         if not isinstance(error, Exception):
             return False
-        for message in self:
+        for message in cast("list[UnitMessage]", self):
             if message.verdict is None and message.offset in message.held.progress.open:
                 message.held.keeper.settle(message, Decision(Action.FAIL, error=error))
         return True
@@ -103,27 +104,17 @@ class GroupSubscription[V]:
 
     async def __anext__(self) -> Delivered[V]:
         iteration = self._iteration
-        while True:
-            while iteration.waiting:
-                message: Delivered[V] = iteration.waiting.popleft()
-                if iteration.begin(message):
-                    return message
+        while (message := iteration.take()) is None:
             if not await iteration.more():
                 raise StopAsyncIteration
+        return message
 
     async def batches(self) -> AsyncIterator[Batch[V]]:
         """Yield batches of messages, each from one partition and in order."""
         iteration = self._iteration
         while True:
-            if iteration.waiting:
-                unit: AssignedUnit = iteration.waiting[0].held
-                batch: Batch[V] = Batch()
-                while iteration.waiting and iteration.waiting[0].held is unit:
-                    message = iteration.waiting.popleft()
-                    if iteration.begin(message):
-                        batch.append(message)
-                if batch:
-                    yield batch
+            if messages := iteration.take_batch():
+                yield Batch(messages)
             elif not await iteration.more():
                 return
 
@@ -235,40 +226,17 @@ def group_subscription[V](
     group: str,
     decode: Callable[[Message[bytes]], Message[V]] | None,
     *,
-    start: StartAt = DEFAULT_START,
-    prefetch_bytes: int = 0,
-    semantics: str = "at_least_once",
-    sharing: str = "partition",
-    slices: int = 0,
-    instance: str = "",
-    mode: str = "cluster",
     attempts: int = ATTEMPTS,
     backoff: Duration = BACKOFF,
     backoff_max: Duration = BACKOFF_MAX,
-    session_timeout: Duration = "10s",
-    rebalance_timeout: Duration = "30s",
-    commit_interval: Duration = "100ms",
-    read: str = "committed",
+    **member_options: Any,
 ) -> GroupSubscription[V]:
-    """Implement ``Corgi.subscribe`` with a group. Raises "invalid-argument" or "invalid-topic-name"."""
-    if semantics == "exactly_once":
+    """Implement ``Corgi.subscribe`` with a group. ``member_options`` are passed to ``consume_options``."""
+    if unknown := sorted(member_options.keys() - GroupOptions.__optional_keys__):
+        raise TypeError(f"subscribe() got an unexpected keyword argument {unknown[0]!r}")
+    if member_options.get("semantics") == "exactly_once":
         raise CorgiError("invalid-argument", "exactly_once requires a handler that returns results", hint="mq.run(...)")
-    options = consume_options(
-        shell,
-        topics,
-        group,
-        start=start,
-        semantics=semantics,
-        sharing=sharing,
-        slices=slices,
-        instance=instance,
-        mode=mode,
-        session_timeout=session_timeout,
-        rebalance_timeout=rebalance_timeout,
-        commit_interval=commit_interval,
-        prefetch_bytes=prefetch_bytes,
-        read=read,
-    )
+    options = consume_options(shell, topics, group, **member_options)
     policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
     failures = FailureHandler(shell, options.member.group, policy)
     return GroupSubscription(shell, options, failures, decode)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 from corgi.base.errors import CorgiError
@@ -11,12 +12,18 @@ from corgi.client.arguments import StartAt
 from corgi.client.tasks import start_task
 lazy from corgi.base.jobs.declarations import Declaration
 lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.delivered import Decode, Delivered
 lazy from corgi.client.consume.failures import FailureHandler
-lazy from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
-lazy from corgi.client.consume.handlers.batches import BatchLimits, BatchRunner
-lazy from corgi.client.consume.handlers.quick_runner import QuickRunner
-lazy from corgi.client.consume.handlers.result_runner import ResultRunner
-lazy from corgi.client.consume.handlers.runner import Decode, HandlerRunner, Handlers, RunOptions, RunStatistics
+lazy from corgi.client.consume.handlers.batch_callbacks import serve_batches
+lazy from corgi.client.consume.handlers.batch_filler import BatchFiller, BatchLimits
+lazy from corgi.client.consume.handlers.batches import BatchFinisher
+lazy from corgi.client.consume.handlers.calls import HandlerCalls, Handlers
+lazy from corgi.client.consume.handlers.exactly_once import ExactlyOnce
+lazy from corgi.client.consume.handlers.job_results import JobResults
+lazy from corgi.client.consume.handlers.jobs import JobFinisher, ResultStore
+lazy from corgi.client.consume.handlers.outcomes import Outcomes, RunOptions
+lazy from corgi.client.consume.handlers.runner import Runner, RunStatistics
+lazy from corgi.client.consume.handlers.slots import Slots
 lazy from corgi.client.consume.leases.queue_source import QueueSource, Survivors
 lazy from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, check_queues
 lazy from corgi.client.consume.partitions.partition_source import PartitionSource
@@ -51,7 +58,7 @@ class HandlerRun:
         results: bool | Codec[Any] | None,
     ) -> None:
         self.options = options
-        self._runners: list[HandlerRunner] = []
+        self._runners: list[Runner] = []
         self._plain_source: PartitionSource | None = None
         self._awaits_topics = False
         self._shell = shell
@@ -61,6 +68,7 @@ class HandlerRun:
         self._order = order
         self._decode = decode
         self._batches = batches
+        self._batch_size = 1 if batches is None else batches.size
         self._results = results
         self._targets: Mapping[str, TopicRoute] = {}  # the results topic of each topic whose results this run gives
         self._selection = TopicSelection(shell, options.required, options.member.group)
@@ -77,15 +85,15 @@ class HandlerRun:
         self._awaits_topics = False
         has_starts = start is not DEFAULT_START and any(route.queues for route in routes)
         starts = await _start_offsets(shell, routes, options.start) if has_starts else {}
-        runner, source = self._open(routes, starts, targets)
+        runner, _ = self._open(routes, starts)
         if not targets:
-            return await runner.run(source, self._handler, stop)
-        async with _beside(runner, BatchCallbacks(shell, member.group, member.session_ms, targets).serve()):
-            return await runner.run(source, self._handler, stop)
+            return await runner.run(stop)
+        async with _beside(runner, serve_batches(shell, member.group, member.session_ms, targets)):
+            return await runner.run(stop)
 
     async def on_patterns(self, stop: asyncio.Event | None) -> RunStatistics:
         """Run on all topics that match, now or later."""
-        run = PatternRun(self._selection, lambda routes: self._open(routes, {}, {}), self._handler, self._check_matches)
+        run = PatternRun(self._selection, lambda routes: self._open(routes, {}), self._check_matches)
         return await run.run(stop)
 
     @property
@@ -96,7 +104,7 @@ class HandlerRun:
     def commit_positions(self) -> None:
         """Commit how far the plain topics were read. Otherwise only a settled message causes a commit."""
         if self._plain_source is not None:
-            self._plain_source.commit_positions()
+            self._plain_source.member.commit_positions()
 
     async def current_topics(self) -> Sequence[str]:
         """Return the topics from which this run takes messages, with those of its retries and batches."""
@@ -122,27 +130,58 @@ class HandlerRun:
         if found := self._with_results(routes):
             raise _discards_results(found[0], "a topic pattern", "name the topics")
 
-    def _open(
-        self, routes: Sequence[TopicRoute], starts: Starts, targets: Mapping[str, TopicRoute]
-    ) -> tuple[HandlerRunner, FollowingSource]:
-        options = self.options
-        group = options.member.group
+    def _open(self, routes: Sequence[TopicRoute], starts: Starts) -> tuple[Runner, FollowingSource]:
+        """Build the source and the runner for topics that are all plain, or all have queues."""
+        shell, options = self._shell, self._run_options
         queues = any(route.queues for route in routes)
         if queues:
             _check_queue_options(routes, self._order)
-        failures = FailureHandler(self._shell, group, self._policy, queues=queues, retry_topic=options.has_retry_topics)
-        runner = self._new_runner(failures, targets, queues=queues)
+        group, has_retry_topics = self.options.member.group, self.options.has_retry_topics
+        failures = FailureHandler(shell, group, self._policy, queues=queues, retry_topic=has_retry_topics)
+        failures.topic_policies = self._topic_policies()
+        calls = HandlerCalls(shell, options, self._handler)
+        source = self._queue_source(routes, starts, failures) if queues else self._partition_source(routes, failures)
+        if self._targets and self._batches is None:  # a job's result is stored with its acknowledgement
+            options = replace(options, semantics="exactly_once")
+        outcomes, slots = Outcomes(shell, options, source, failures), self._slots(calls.concurrency)
+        if self._batches is None:
+            runner = Runner(source, slots, JobFinisher(outcomes, calls, self._decode, self._store(outcomes, calls)))
+        else:
+            filler = BatchFiller(shell.loop, source, self._batches)
+            runner = Runner(source, slots, BatchFinisher(outcomes, calls, self._decode, filler), filler.starts)
         self._runners.append(runner)
-        batch = 1 if self._batches is None else self._batches.size
-        if not queues:
-            options = options.with_topics([route.name for route in routes])
-            self._plain_source = PartitionSource(self._shell, options, self._order, failures, runner, batch)
-            return runner, self._plain_source
-        return runner, QueueSource(
-            self._shell, routes, group, options.member.session_ms, failures, runner,
-            concurrency=self._run_options.concurrency, batch=batch, prefetch_bytes=options.prefetch_bytes,
-            starts=starts, survivors=self._survivors(), declarations=self._declarations(),
+        return runner, source
+
+    def _partition_source(self, routes: Sequence[TopicRoute], failures: FailureHandler) -> PartitionSource:
+        options = self.options.with_topics([route.name for route in routes])
+        self._plain_source = PartitionSource(self._shell, options, self._order, failures, self._batch_size)
+        return self._plain_source
+
+    def _queue_source(self, routes: Sequence[TopicRoute], starts: Starts, failures: FailureHandler) -> QueueSource:
+        member = self.options.member
+        return QueueSource(
+            self._shell, routes, member.group, member.session_ms, failures, concurrency=self._run_options.concurrency,
+            batch=self._batch_size, prefetch_bytes=self.options.prefetch_bytes, starts=starts,
+            survivors=self._survivors(), declarations=self._declarations(),
         )  # fmt: skip
+
+    def _store(self, outcomes: Outcomes, calls: HandlerCalls) -> ResultStore | None:
+        options = self._run_options
+        if options.semantics == "exactly_once":
+            return ExactlyOnce(outcomes, calls, retry_missing_outputs=options.retry_missing_outputs)
+        codec = self._results if isinstance(self._results, Codec) else None
+        return JobResults(outcomes, calls, self._targets, codec, self._must_undo) if self._targets else None
+
+    # An app's run overrides these.
+
+    def _slots(self, count: int) -> Slots:
+        return Slots(count)
+
+    def _topic_policies(self) -> dict[str, RetryPolicy]:
+        return {}
+
+    async def _must_undo(self, job: Delivered[bytes]) -> bool:
+        return False
 
     def _declarations(self) -> Mapping[str, Declaration]:
         return {}
@@ -152,20 +191,9 @@ class HandlerRun:
         options = self._run_options
         return "none" if options.semantics == "at_most_once" else "all" if options.threads else "unordered"
 
-    def _new_runner(
-        self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool
-    ) -> HandlerRunner:
-        common = self._shell, self._run_options, failures, self._decode
-        if self._batches is not None:
-            return BatchRunner(*common, self._batches)
-        is_usual = queues and self._run_options.semantics == "at_least_once"
-        if is_usual and targets:
-            return ResultRunner(*common, targets, self._results if isinstance(self._results, Codec) else None)
-        return QuickRunner(*common) if is_usual else HandlerRunner(*common)
-
 
 @asynccontextmanager
-async def _beside(runner: HandlerRunner, work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+async def _beside(runner: Runner, work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run a coroutine during the block. If it fails, the runner raises its error."""
 
     def ended(task: asyncio.Task[None]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, TypedDict, cast
 
 from corgi.base.errors import CorgiError
@@ -21,7 +21,16 @@ from corgi.client.arguments import (
     start_at,
     topic_name,
 )
-from corgi.client.core.options import PREFETCH_BYTES, PREFETCH_BYTES_MAX
+from corgi.client.consume.defaults import (
+    COMMIT_INTERVAL,
+    MODE,
+    READ,
+    REBALANCE_TIMEOUT,
+    SEMANTICS,
+    SESSION_TIMEOUT,
+    SHARING,
+)
+from corgi.client.core.options import PREFETCH_BYTES_MAX
 from corgi.client.defaults import DefaultText
 lazy from corgi.base.topics.topic_settings import ParsedSettings
 lazy from corgi.client.codecs import Codec
@@ -118,12 +127,12 @@ class ConsumeOptions:
 
     member: MemberOptions
     start: Start | dict[int, Start]
-    semantics: str = "at_least_once"
-    commit_interval_s: float = 0.1
-    prefetch_bytes: int = PREFETCH_BYTES
-    optional: frozenset[str] = field(default_factory=frozenset)  # retry topics, which need not exist
-    committed: bool = True  # skip open and aborted transactions
-    has_retry_topics: bool = False
+    semantics: str
+    commit_interval_s: float
+    prefetch_bytes: int
+    optional: frozenset[str]  # retry topics, which need not exist
+    committed: bool  # skip open and aborted transactions
+    has_retry_topics: bool
 
     @property
     def required(self) -> tuple[str, ...]:
@@ -143,16 +152,16 @@ def consume_options(
     group: str,
     *,
     start: StartAt = DEFAULT_START,
-    semantics: str = "at_least_once",
-    sharing: str = "partition",
+    semantics: str = SEMANTICS,
+    sharing: str = SHARING,
     slices: int = 0,
     instance: str = "",
-    mode: str = "cluster",
-    session_timeout: Duration = "10s",
-    rebalance_timeout: Duration = "30s",
-    commit_interval: Duration = "100ms",
+    mode: str = MODE,
+    session_timeout: Duration = SESSION_TIMEOUT,
+    rebalance_timeout: Duration = REBALANCE_TIMEOUT,
+    commit_interval: Duration = COMMIT_INTERVAL,
     prefetch_bytes: int = 0,
-    read: str = "committed",
+    read: str = READ,
     retry: str = "place",
     patterns: bool = False,
     out_of_order: bool = False,

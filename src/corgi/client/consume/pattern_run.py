@@ -11,9 +11,9 @@ from functools import partial
 from typing import Protocol
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.handlers.runner import HandlerRunner, Handlers, RunStatistics
+from corgi.client.consume.handlers.runner import Runner, RunStatistics
 from corgi.client.consume.patterns import TopicSelection
-from corgi.client.consume.source import Source
+from corgi.client.consume.source import BatchSource
 from corgi.client.core.routing import TopicRoute
 from corgi.client.tasks import start_task
 
@@ -22,7 +22,7 @@ LIST_S = 2.0
 LIST_S_PER_TOPIC = 0.002  # added to that interval, which bounds the cost of listing in a large cluster
 
 
-class FollowingSource(Source, Protocol):
+class FollowingSource(BatchSource, Protocol):
     """A source whose topics can change."""
 
     def follow(self, routes: Sequence[TopicRoute]) -> None:
@@ -30,7 +30,7 @@ class FollowingSource(Source, Protocol):
         ...
 
 
-Open = Callable[[Sequence[TopicRoute]], tuple[HandlerRunner, FollowingSource]]
+Open = Callable[[Sequence[TopicRoute]], tuple[Runner, FollowingSource]]
 
 
 class PatternRun:
@@ -43,13 +43,11 @@ class PatternRun:
         self,
         selection: TopicSelection,
         open_: Open,
-        handler: Handlers,
         check: Callable[[Sequence[TopicRoute]], None],
     ) -> None:
         self._check = check
         self._selection = selection
         self._open = open_
-        self._handler = handler
         self._tasks: dict[bool, asyncio.Task[None]] = {}  # by whether their topics have queues
         self._sources: dict[bool, FollowingSource] = {}
         self._totals: list[RunStatistics] = []
@@ -107,7 +105,7 @@ class PatternRun:
         runner, source = self._open(routes)
         self._sources[queues] = source
         source.follow(routes)
-        self._totals.append(await runner.run(source, self._handler, self._ending))
+        self._totals.append(await runner.run(self._ending))
 
     async def _guarded(self, work: Callable[[], Awaitable[None]]) -> None:
         """End the run with a task's exception. In a task, SystemExit would stop the whole event loop."""

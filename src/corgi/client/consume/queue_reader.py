@@ -2,15 +2,15 @@
 
 import asyncio
 import logging
-from collections.abc import Container, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast, override
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, as_bytes, group_name, topic_name
-from corgi.client.consume.delivered import Delivered, location, not_delivered
+from corgi.client.consume.defaults import SESSION_TIMEOUT
+from corgi.client.consume.delivered import Decode, Delivered, decoded_value, location, not_delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.runner import Decode, decoded_value
+from corgi.client.consume.leases.queue_partition import WorkerMessage
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.options import check_queues, session_milliseconds
 from corgi.client.consume.retry_policy import (
@@ -21,6 +21,7 @@ from corgi.client.consume.retry_policy import (
     RetryPolicy,
     error_text,
 )
+from corgi.client.consume.source import NoListener
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.publish.publishing import Key
 from corgi.client.transport.requests import route_of
@@ -55,7 +56,7 @@ class QueueReader[V]:
         self._decode = decode
         self._settler = _ReaderSettler(failures)
         self._source: QueueSource | None = None
-        self._last: Delivered[Any] | None = None
+        self._last: WorkerMessage | None = None
         self._closed = False
 
     def __aiter__(self) -> Self:
@@ -120,18 +121,16 @@ class QueueReader[V]:
         check_queues(route.info.config, self.topic)
         if self._source is None:
             self._source = self._settler.source = QueueSource(
-                self._shell, (route,), self.group, self._session_ms, self._failures, self._settler,
-                queue=self.key, settler=self._settler,
+                self._shell, (route,), self.group, self._session_ms, self._failures, queue=self.key,
+                settler=self._settler,
             )  # fmt: skip
+            self._source.listener = self._settler
         return self._source
 
 
-class _ReaderSettler:
+class _ReaderSettler(NoListener):
     """The ``Settler`` of a reader's messages and the ``SourceListener`` of its source."""
 
-    idle = False
-    running = None
-    computes = False
     source: QueueSource
 
     def __init__(self, failures: FailureHandler) -> None:
@@ -142,16 +141,11 @@ class _ReaderSettler:
         self._changed.clear()
         await self._changed.wait()
 
-    def notify(self, count: int = 1) -> None:
+    @override
+    def notify(self) -> None:
         self._changed.set()
 
-    def revoked(self, holder: object, kept: Container[int] = ()) -> None:
-        """Do nothing: the application learns of it when it settles the message."""
-
-    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
-        """Do nothing: the application can ask ``Delivered.cancelled``."""
-
-    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
+    def settle(self, message: WorkerMessage, verdict: Decision) -> None:
         if verdict.error is not None and message.verdict is not None:
             logger.warning("%s raised after it was settled: %s", location(message), error_text(verdict.error))
             return
@@ -165,18 +159,18 @@ class _ReaderSettler:
             message.verdict = "failed"
             self._failures.fail(self.source, message, failure)
 
-    def extend(self, message: Delivered[Any], by: Duration | None) -> None:
+    def extend(self, message: WorkerMessage, by: Duration | None) -> None:
         """Check the lease only: it lasts as long as the reader's session."""
         self._check(message)
 
-    def _check(self, message: Delivered[Any]) -> None:
+    def _check(self, message: WorkerMessage) -> None:
         if message.verdict is not None or not self.source.holds(message):
             raise not_delivered(message)
 
 
 async def acknowledge_durably(message: Delivered[Any]) -> bool:
     """Acknowledge a reader's message, and return whether that was surely stored under its lease. Raises CorgiError."""
-    partition, errors = message.held, asyncio.Queue[CorgiError | None]()
+    partition, errors = cast("WorkerMessage", message).held, asyncio.Queue[CorgiError | None]()
     work, number = partition.work, partition.work.number
     message.ack()
     partition.watchers[message.offset] = errors.put_nowait
@@ -198,7 +192,7 @@ def read_queue(
     attempts: int = ATTEMPTS,
     backoff: Duration = BACKOFF,
     backoff_max: Duration = BACKOFF_MAX,
-    session_timeout: Duration = "10s",
+    session_timeout: Duration = SESSION_TIMEOUT,
 ) -> QueueReader[Any]:
     """Validate the arguments of ``Corgi.queue`` and return the reader."""
     name = as_bytes(key, "key")

@@ -257,7 +257,7 @@ def keep_running(message: Received[Any]) -> None:
 
 def dead_letter_other(message: Received[Any], other: Message[bytes], reason: str) -> Settlement:
     """Have a message's receiver dead-letter another message, which its consumer group has already acknowledged."""
-    pump, copy = message._held().pump, Delivered(*message_fields(other), 1, None, None, other.value)
+    pump, copy = message._held().pump, Delivered(*message_fields(other), _stored_value=other.value)
     settlement: Settlement = pump.submit(partial(pump.record_failure, copy, reason, True))
     return settlement
 

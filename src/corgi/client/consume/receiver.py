@@ -8,12 +8,13 @@ from typing import Self
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, group_name, seconds
+from corgi.client.consume.defaults import SESSION_TIMEOUT
 from corgi.client.consume.options import session_milliseconds, topic_names
 from corgi.client.consume.retry_policy import ATTEMPTS_MAX, SHORT_BACKOFF, SHORT_BACKOFF_MAX, RetryPolicy
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import ROOM_MAX
+lazy from corgi.client.consume.delivered import Decode
 lazy from corgi.client.consume.failures import FailureHandler
-lazy from corgi.client.consume.handlers.runner import Decode
 lazy from corgi.client.consume.leases.pump import OnRevoked, Pump
 lazy from corgi.client.consume.received import Received
 
@@ -137,7 +138,7 @@ def start_pump(
     attempts: int | None = None,
     backoff: Duration = SHORT_BACKOFF,
     backoff_max: Duration = SHORT_BACKOFF_MAX,
-    session_timeout: Duration = "10s",
+    session_timeout: Duration = SESSION_TIMEOUT,
     deliver_exhausted: bool = False,
     reserve: bool = False,
     on_revoked: OnRevoked | None = None,

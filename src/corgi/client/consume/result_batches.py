@@ -1,13 +1,28 @@
-"""Packing the results of handlers into batches that their topics accept."""
+"""The results of handlers, and their packing into batches that their topics accept."""
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields, encode_batch
-from corgi.client.consume.delivered import Result
+from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.transactions import Part, PartitionKey
 
 RECORD_OVERHEAD = 64  # upper bound for the framing of a record, and for a batch header
+
+
+class Result(NamedTuple):
+    """A record to store atomically with the acknowledgement of the message that caused it."""
+
+    topic: TopicId
+    partition: int
+    fields: RecordFields
+    group: int
+    batch_bytes_max: int
+
+
+def result_in(route: TopicRoute, partition: int, fields: RecordFields) -> Result:
+    return Result(route.topic, partition, fields, int(route.groups[partition]), route.batch_bytes_max)
 
 
 class ResultBatches:

@@ -6,7 +6,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs import job_results
 from corgi.base.jobs.job_results import RESULT_BYTES_MAX
 from corgi.base.records import Header
-from corgi.client.consume.delivered import Result, result_in
+from corgi.client.consume.result_batches import Result, result_in
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.submitting import route_with_results
 from corgi.client.transport.requests import info_of, route_of

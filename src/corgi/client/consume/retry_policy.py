@@ -14,7 +14,8 @@ ATTEMPTS_MAX = 1_000_000
 ATTEMPTS: Final[int] = DefaultNumber(36)  # these defaults outlast an outage of about a day
 BACKOFF: Final[str] = DefaultText("1s")
 BACKOFF_MAX: Final[str] = DefaultText("1h")
-SHORT_BACKOFF, SHORT_BACKOFF_MAX = "100ms", "30s"  # the defaults of receivers, and of runs that end when idle
+SHORT_BACKOFF = "100ms"  # the defaults of receivers, and of runs that end when idle
+SHORT_BACKOFF_MAX = "30s"
 IDLE_RUN_ATTEMPTS = 8  # about 13 s
 
 

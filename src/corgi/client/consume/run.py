@@ -9,6 +9,7 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, StartAt, between, one_of, seconds
+from corgi.client.consume.defaults import ORDER, SEMANTICS
 from corgi.client.consume.options import (
     DEFAULT_START,
     BatchOptions,
@@ -21,11 +22,16 @@ from corgi.client.consume.options import (
 )
 from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, RetryPolicy
 lazy from corgi.client.codecs import Codec
+lazy from corgi.client.consume.delivered import Decode
 lazy from corgi.client.consume.failures import FailureHandler
 lazy from corgi.client.consume.handler_run import HandlerRun, required_routes
-lazy from corgi.client.consume.handlers.batches import BatchLimits
+lazy from corgi.client.consume.handlers.batch_filler import BatchLimits
+lazy from corgi.client.consume.handlers.calls import HandlerCalls
 lazy from corgi.client.consume.handlers.database_source import DatabaseSource
-lazy from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
+lazy from corgi.client.consume.handlers.jobs import JobFinisher
+lazy from corgi.client.consume.handlers.outcomes import Outcomes, RunOptions
+lazy from corgi.client.consume.handlers.runner import Runner, RunStatistics
+lazy from corgi.client.consume.handlers.slots import Slots
 lazy from corgi.client.consume.handlers.supervision import SupervisedRun
 lazy from corgi.client.consume.idle_runs import IdleRun, IdleRuns
 lazy from corgi.client.consume.patterns import is_pattern
@@ -47,8 +53,8 @@ async def run_handler(
     concurrency: int,
     threads: bool = False,
     batches: BatchLimits | None = None,
-    order: Order = "key",
-    semantics: Semantics = "at_least_once",
+    order: Order = ORDER,
+    semantics: Semantics = SEMANTICS,
     start: StartAt = DEFAULT_START,
     attempts: int = ATTEMPTS,
     backoff: Duration = BACKOFF,
@@ -153,9 +159,12 @@ async def run_in_store(
     async with SupervisedRun(shell.loop, options.member.group, options.required, stop) as supervised:
         await required_routes(shell, options)
         failures = FailureHandler(shell, options.member.group, policy)
-        runner = HandlerRunner(shell, replace(run_options, supervised=supervised), failures)
-        source = DatabaseSource(shell, store, options, batch_max, failures, runner)
-        totals = await runner.run(source, source.transact, supervised.stop)
+        run_options = replace(run_options, supervised=supervised)
+        source = DatabaseSource(shell, store, options, batch_max, failures)
+        outcomes = Outcomes(shell, run_options, source, failures)
+        source.abort = outcomes.shutdown.abort
+        finisher = JobFinisher(outcomes, HandlerCalls(shell, run_options, source.transact))
+        totals = await Runner(source, Slots(store.concurrency), finisher).run(supervised.stop)
     failed = totals.failed + source.withdrawn
     return LocalStatistics(
         source.handled, source.transactions, failed, totals.dead, totals.handovers, totals.lost_units

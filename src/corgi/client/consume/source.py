@@ -4,12 +4,13 @@ A source decides which message may start next, so it owns ordering, fairness and
 the cluster. Everything that concerns a single attempt belongs to the runner and the failure handler.
 """
 
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Container, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.trace_records import FailedAttempt
-from corgi.client.consume.delivered import Delivered, Result
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.result_batches import Result
 from corgi.client.consume.retry_policy import RetryPolicy
 
 
@@ -40,8 +41,8 @@ class AttemptWithdrawn(Exception):
     """The source has taken its message back in the middle of an attempt. The attempt does not count."""
 
 
-class Leases(Protocol):
-    """The messages that a consumer has started and not yet settled."""
+class Leases[M = Any](Protocol):
+    """The messages that a consumer has started and not yet settled. ``M`` is their class."""
 
     @property
     def delay_max_s(self) -> float:
@@ -53,17 +54,15 @@ class Leases(Protocol):
         """Whether ``commit`` accepts results. If not, a dead letter must be published before it is called."""
         ...
 
-    def holds(self, message: Delivered[Any]) -> bool:
+    def holds(self, message: M) -> bool:
         """Return whether the message is unsettled and still leased to this consumer."""
         ...
 
-    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+    def requeue(self, message: M, delay_s: float, reason: str) -> None:
         """Count a failed attempt and redeliver the message after the delay, ahead of the rest of its key."""
         ...
 
-    async def commit(
-        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
-    ) -> None:
+    async def commit(self, message: M, results: Sequence[Result], failure: FailedAttempt | None = None) -> None:
         """Acknowledge the message atomically with its results. ``failure`` says why it was moved, if it was.
 
         Does nothing if the lease has ended. Raises CorgiError if the cluster refuses the results.
@@ -71,19 +70,24 @@ class Leases(Protocol):
         ...
 
 
-class Source(Leases, Protocol):
-    """A stream of messages for the runner."""
+class Source[M = Any](Leases[M], Protocol):
+    """A stream of messages for the runner, which makes itself the ``listener``."""
+
+    listener: SourceListener
 
     @property
     def error(self) -> CorgiError | None:
         """The reason why the source has stopped, if it has."""
         ...
 
-    def take(self) -> Delivered[Any] | None:
-        """Return a message whose handler may start now, if there is one."""
+    def starts(self, until: float) -> Iterator[tuple[M]]:
+        """Yield each message whose handler may start now.
+
+        The iterator must not be continued after the time ``until``, or once the event loop has run.
+        """
         ...
 
-    async def start(self, message: Delivered[Any]) -> bool:
+    async def start(self, message: M) -> bool:
         """Wait until a message that is suspected of crashing its consumer may start. Return whether it may."""
         ...
 
@@ -91,11 +95,11 @@ class Source(Leases, Protocol):
         """Return the messages that have not started, and accept no more."""
         ...
 
-    async def ack_first(self, message: Delivered[Any]) -> bool:
+    async def ack_first(self, message: M) -> bool:
         """Make the acknowledgement durable before an at-most-once handler starts. Return whether it may start."""
         ...
 
-    def ack(self, message: Delivered[Any]) -> None:
+    def ack(self, message: M) -> None:
         """Acknowledge the message and release the next one of its key. Does nothing if the lease has ended."""
         ...
 
@@ -106,27 +110,27 @@ class Source(Leases, Protocol):
         ...
 
 
-class BatchSource(Source, Protocol):
+class BatchSource[M = Any](Source[M], Protocol):
     """A source that can start several messages of a lane at once. A lane is what keeps its order, usually a key."""
 
     def supply(self, limit: int, *, followers: bool) -> Supply:
         """Count the messages for ``take_batch``, roughly. Counting may stop once ``limit`` of them are ready."""
         ...
 
-    def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
-        """Like ``take``, for up to ``limit`` messages. See also ``runs_alone``.
+    def take_batch(self, limit: int, *, followers: bool) -> list[M]:
+        """Start up to ``limit`` messages. See also ``runs_alone``.
 
         With ``followers``, a lane can contribute several messages, which are in order. Otherwise it contributes one.
         """
         ...
 
-    def lane_of(self, message: Delivered[Any]) -> Hashable: ...
+    def lane_of(self, message: M) -> Hashable: ...
 
-    def ack_batch(self, messages: Sequence[Delivered[Any]]) -> None:
+    def ack_batch(self, messages: Sequence[M]) -> None:
         """Like ``ack``, for messages in the order in which they were taken."""
         ...
 
-    def put_back(self, message: Delivered[Any]) -> None:
+    def put_back(self, message: M) -> None:
         """Undo a start, without counting an attempt. Call this before the earlier messages of the lane are settled."""
         ...
 
@@ -154,8 +158,8 @@ class SourceListener(Protocol):
         """Whether the handlers occupy the event loop, so that only one runs at a time."""
         ...
 
-    def notify(self, count: int = 1) -> None:
-        """Report that about ``count`` messages can be taken, or that the source has stopped."""
+    def notify(self) -> None:
+        """Report that messages may be ready, or that the source has stopped."""
         ...
 
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
@@ -165,3 +169,17 @@ class SourceListener(Protocol):
     def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
         """Report that an operator has cancelled these started messages. They stay leased until they are released."""
         ...
+
+
+class NoListener:
+    """A listener that ignores every report. A source has one until its consumer attaches, and iterators extend it."""
+
+    idle = False
+    running = None
+    computes = False
+
+    def notify(self) -> None: ...
+
+    def revoked(self, holder: object, kept: Container[int] = ()) -> None: ...
+
+    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None: ...

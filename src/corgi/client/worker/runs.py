@@ -60,7 +60,7 @@ class Runs:
         """Log each job once when the calls of this method have seen it running for too long."""
         earlier, self._sightings = self._sightings, {}
         for run in self.active.copy():
-            for jobs in filter(None, [attempt.handed for attempt in run.attempts.copy()]):
+            for jobs in run.running_jobs():
                 seen = earlier.get(id(jobs[0])) or _Sighting(jobs[0], now, is_logged=False)
                 if not seen.is_logged and now - seen.since >= self._plan.slow_s:
                     facts = logs.job_facts(run.group, jobs)

@@ -28,7 +28,15 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
 from corgi import RETRY_FOR_A_DAY, Corgi, CorgiError, Delivered, Topic
-from corgi._internal import between, handler_pool, retrieve_exception
+from corgi._internal import (
+    BATCH,
+    COMMIT_INTERVAL,
+    REBALANCE_TIMEOUT,
+    SESSION_TIMEOUT,
+    between,
+    handler_pool,
+    retrieve_exception,
+)
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
 from corgi.contrib.sqlalchemy.idle_timeout import IDLE_TIMEOUT, idle_seconds
 from corgi.contrib.sqlalchemy.lock_waits import LockWaits, ProbeSchedule, observe
@@ -194,7 +202,7 @@ class Database:
         topic: str | Sequence[str] | Topic[V],
         *,
         group: str,
-        batch: int = 500,
+        batch: int = BATCH,
         start: StartAt = "earliest",
         instance: str = "",
         attempts: int = RETRY_FOR_A_DAY["attempts"],
@@ -202,9 +210,9 @@ class Database:
         backoff_max: Duration = RETRY_FOR_A_DAY["backoff_max"],
         handler_timeout: Duration | None = None,
         count_statement_timeouts: bool = True,
-        session_timeout: Duration = "10s",
-        rebalance_timeout: Duration = "30s",
-        commit_interval: Duration = "100ms",
+        session_timeout: Duration = SESSION_TIMEOUT,
+        rebalance_timeout: Duration = REBALANCE_TIMEOUT,
+        commit_interval: Duration = COMMIT_INTERVAL,
         prefetch_bytes: int = 0,
         stop: asyncio.Event | None = None,
     ) -> LocalStatistics:

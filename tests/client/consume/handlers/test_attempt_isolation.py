@@ -136,29 +136,20 @@ async def test_late_cancellation_does_not_interrupt_a_commit(mq, kind, output, a
     assert len([one async for one in mq.replay("out")]) == JOBS * (2 if output == "elsewhere" else 1)
 
 
-async def test_failed_attempt_leaves_no_task_to_cancel(mq):
+@pytest.mark.parametrize(("way", "ending"), cases([["returns"], ["waits"], ["raises"]], ["waits"]))
+async def test_each_attempt_has_a_task_of_its_own(mq, way, ending):
     tasks = []
 
     async def handle(_):
         tasks.append(asyncio.current_task())
-        raise ValueError
+        if ending == "waits":
+            await asyncio.sleep(0.001)
+        elif ending == "raises":
+            raise ValueError
 
-    await run_jobs(mq, "queue", handle, attempts=1)
+    await run_jobs(mq, way, handle, attempts=1)
     assert len(set(tasks)) == JOBS
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("way", ["queue", "results", "batches", "timeout"])
-async def test_handlers_that_ignore_their_task_share_one(mq, way):
-    """A task for each job would cost more than the rest of its handling."""
-    names = set()
-
-    async def handle(_):
-        names.add(asyncio.current_task().get_name())
-        await asyncio.sleep(0.001)
-
-    await run_jobs(mq, way, handle)
-    assert len(names) == 1
+    assert all(task.done() for task in tasks)
 
 
 @pytest.mark.long

@@ -1,6 +1,5 @@
 """The division of a worker's unconfirmed settlements into requests."""
 
-from corgi.client.consume.delivered import Result
 from corgi.client.consume.leases.pending_settlements import (
     ENTRIES_MAX,
     RESULTS_BYTES,
@@ -8,6 +7,7 @@ from corgi.client.consume.leases.pending_settlements import (
     PendingRetry,
     PendingSettlements,
 )
+from corgi.client.consume.result_batches import Result
 
 RETRY = PendingRetry(attempt=1, delay_ms=0, reason="failed")
 

@@ -82,12 +82,9 @@ def taken(first: int, *keys: bytes) -> tuple[Taken, memoryview]:
 
 def begin(shell: Any, **options: Any) -> QueueSource:
     route: Any = SimpleNamespace(name="inbox", topic=INBOX, partitions=1, groups=(0,))
-    runner: Any = SimpleNamespace(
-        notify=lambda _=1: None, revoked=lambda *_: None, idle=False, running=0, computes=False
-    )
     policy = RetryPolicy.from_arguments(5)
     failures: Any = SimpleNamespace(policy=policy, policy_of=lambda _: policy)
-    return QueueSource(shell, [route], "app", 1000, failures, runner, prefetch_bytes=1 << 20, **options)
+    return QueueSource(shell, [route], "app", 1000, failures, prefetch_bytes=1 << 20, **options)
 
 
 async def test_in_transit_messages_wait_for_a_failed_predecessor() -> None:

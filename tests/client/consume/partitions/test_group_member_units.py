@@ -10,10 +10,11 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
+from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.partitions.committer import Committer
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.partitions.start_offsets import StartOffset
+from corgi.client.consume.partitions.units import AssignedUnit, UnitState
 from corgi.wire.group_messages import Assigned, Unit
 
 SETTLER = cast(Any, SimpleNamespace(at_most_once=False))

@@ -9,10 +9,10 @@ from corgi.base.batches.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.base.topics.murmur2 import slice_of
-from corgi.client.consume.delivered import AssignedUnit, UnitState
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.partitions.partition_stream import PartitionStream
 from corgi.client.consume.partitions.streams import Streams
+from corgi.client.consume.partitions.units import AssignedUnit, UnitState
 from corgi.client.core.slices import SLICES_SHARED
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.transport.shell import Shell

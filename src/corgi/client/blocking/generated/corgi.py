@@ -17,10 +17,12 @@ from corgi.client.blocking.generated.submitted_job import SubmittedJob
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.blocking.publishing import Pending, Prepared
 from corgi.client.blocking.receiver import Receiver
+from corgi.client.consume.defaults import READ, SESSION_TIMEOUT
 from corgi.client.consume.options import QueueOptions
 from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import PREFETCH_DEFAULT
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
+from corgi.client.consume.retry_policy import SHORT_BACKOFF, SHORT_BACKOFF_MAX
 from corgi.client.corgi import Corgi as AsyncCorgi
 from corgi.client.messages import Message
 from corgi.client.pages import Page
@@ -266,9 +268,9 @@ class CorgiForwarders:
         group: str,
         prefetch: int = PREFETCH_DEFAULT,
         attempts: int | None = None,
-        backoff: Duration = "100ms",
-        backoff_max: Duration = "30s",
-        session_timeout: Duration = "10s",
+        backoff: Duration = SHORT_BACKOFF,
+        backoff_max: Duration = SHORT_BACKOFF_MAX,
+        session_timeout: Duration = SESSION_TIMEOUT,
         deliver_exhausted: bool = False,
         reserve: bool = False,
         on_revoked: Callable[[list[Received[bytes]]], object] | None = None,
@@ -358,7 +360,7 @@ class CorgiForwarders:
         end: ReplayTo = "latest",
         *,
         partitions: Iterable[int] | None = None,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> Iterator[Message[bytes]]:
         """Read a range of stored messages once, without a consumer group, one partition after another.
 
@@ -387,7 +389,7 @@ class CorgiForwarders:
         end: ReplayTo = "latest",
         *,
         partitions: Iterable[int] | None = None,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> Iterator[list[Message[bytes]]]:
         """Like `replay`, but faster: yield lists of messages, each from one partition and in order."""
         return self._thread.iterate(self._mq.replay_batches(topic, start, end, partitions=partitions, read=read), 1)

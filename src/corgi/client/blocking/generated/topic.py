@@ -11,6 +11,7 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.blocking.publishing import Pending
 from corgi.client.blocking.receiver import Receiver
 from corgi.client.codecs import Codec, Format
+from corgi.client.consume.defaults import READ
 from corgi.client.consume.options import QueueOptions, ReceiverOptions
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.messages import Message
@@ -88,7 +89,7 @@ class TopicForwarders[V]:
         end: ReplayTo = "latest",
         *,
         partitions: Iterable[int] | None = None,
-        read: Read = "committed",
+        read: Read = READ,
     ) -> Iterator[Message[V]]:
         """Like `Corgi.replay`. An invalid value raises `codec` during iteration."""
         return self._thread.iterate(self._topic.replay(start, end, partitions=partitions, read=read), 500)

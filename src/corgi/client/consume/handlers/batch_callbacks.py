@@ -10,10 +10,10 @@ when one of those ends (``broker/queues/outcomes/wake_ups``). So an open batch h
 import asyncio
 import struct
 import zlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, cast, override
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -26,9 +26,14 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.batch_pauses import BatchPauses
-from corgi.client.consume.handlers.result_runner import ResultRunner
+from corgi.client.consume.handlers.calls import HandlerCalls
+from corgi.client.consume.handlers.job_results import JobResults
+from corgi.client.consume.handlers.jobs import JobFinisher
+from corgi.client.consume.handlers.outcomes import Outcomes, RunOptions
+from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, placed
-from corgi.client.consume.handlers.runner import RunOptions
+from corgi.client.consume.handlers.runner import Runner
+from corgi.client.consume.handlers.slots import Slots
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.lookups import look_up_in
 from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy
@@ -69,33 +74,41 @@ class _Ended(NamedTuple):
     states: bytes
 
 
-class BatchCallbacks(ResultRunner):
-    """Serves the batches of the topics in ``targets``, which maps them to their results topics."""
+async def serve_batches(shell: Shell, group: str, session_ms: int, targets: Mapping[str, TopicRoute]) -> None:
+    """Serve the batches of the topics in ``targets``, which maps them to their results topics, until cancelled."""
+    targets = {batches_name(topic): target for topic, target in targets.items()}
+    routes = [await route_with_results(shell, topic) for topic in targets]
+    policy = RetryPolicy.from_arguments(ATTEMPTS, "100ms", "30s", shell.chance)
+    failures = FailureHandler(shell, group, policy, queues=True)
+    source = QueueSource(shell, routes, group, session_ms, failures, concurrency=CONCURRENCY, survivors="none")
+    source.waits_for_space = False
+    options = RunOptions(CONCURRENCY, "exactly_once", 0.0, session_ms / 1000, 0.0)
+    outcomes = Outcomes(shell, options, source, failures)
+    callbacks = BatchCallbacks(outcomes, options, targets)
+    await Runner(source, Slots(CONCURRENCY), JobFinisher(outcomes, callbacks.calls, results=callbacks)).run(None)
 
-    def __init__(self, shell: Shell, group: str, session_ms: int, targets: Mapping[str, TopicRoute]) -> None:
-        policy = RetryPolicy.from_arguments(ATTEMPTS, "100ms", "30s", shell.chance)
-        options = RunOptions(CONCURRENCY, "at_least_once", 0.0, session_ms / 1000, 0.0)
-        targets = {batches_name(topic): target for topic, target in targets.items()}
-        super().__init__(shell, options, FailureHandler(shell, group, policy, queues=True), None, targets)
-        self._group = group
-        self._session_ms = session_ms
+
+class BatchCallbacks:
+    """The handler of batches, and its ``ResultStore``."""
+
+    def __init__(self, outcomes: Outcomes, options: RunOptions, targets: Mapping[str, TopicRoute]) -> None:
+        shell = self._shell = outcomes.shell
+        self.calls = HandlerCalls(shell, options, self._await_jobs)
+        self._loop = shell.loop
+        self._outcomes = outcomes
+        self._targets = targets
+        self._results = JobResults(outcomes, self.calls, targets)
+        self._placement = Placement(shell.core.routing)
         self._publisher = Publisher(shell)
         self._pauses = BatchPauses()
         self._outages = Outages()
 
-    async def serve(self) -> None:
-        """Run until cancelled."""
-        routes = [await route_with_results(self._shell, topic) for topic in self._targets]
-        source = QueueSource(
-            self._shell, routes, self._group, self._session_ms, self._failures, self, concurrency=CONCURRENCY,
-            survivors="none",
-        )  # fmt: skip
-        source.waits_for_space = False
-        await self.run(source, self._await_jobs, None)
+    def call(self, attempt: Attempt, copy: Delivered[Any]) -> Awaitable[object]:
+        """Call the handler, which needs the token that ``JobResults`` would hide."""
+        return self.calls.call(attempt, copy)
 
-    @override
-    def _hide_token(self, copy: Delivered[Any]) -> None:
-        """This runner's own handler needs the token."""
+    async def close(self) -> None:
+        await self._results.close()
 
     async def _await_jobs(self, message: Delivered[bytes]) -> _Ended | None:
         try:
@@ -172,9 +185,10 @@ class BatchCallbacks(ResultRunner):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    @override
-    async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
-        job, states = cast("_Ended", returned)
+    async def store(self, message: Delivered[Any], ended: _Ended) -> None:
+        """Publish the callback atomically with the batch's result and acknowledgement."""
+        job, states = ended
+        results = Results()
         token = job_results.token_of(message.headers) or b""
         try:
             if (callback := job.callback) is not None:
@@ -183,22 +197,22 @@ class BatchCallbacks(ResultRunner):
                 headers = [*callback.headers, *batch_format.callback_headers(batch_id, states)]
                 partition = None if callback.partition < 0 else callback.partition
                 results.publish(callback.topic, callback.value, key=callback.key, headers=headers, partition=partition)
-            outcome = self._result(
+            outcome = self._results.result(
                 message, token, msgspec.msgpack.encode(BatchOutcome(job.members, zlib.compress(states)))
             )
             callbacks = await placed(self._shell, self._placement, results, message)
-            await self._source.commit(message, (outcome, *callbacks))
+            await self._outcomes.source.commit(message, (outcome, *callbacks))
         except CorgiError as error:  # one batch must not stop the worker
             if error.code in ("topic-full", "overloaded"):
                 await self._give_way(message, states)
             else:
-                self._refuse(message, Rejected(error.message) if error.code == "invalid-argument" else error)
+                self._outcomes.refuse(message, Rejected(error.message) if error.code == "invalid-argument" else error)
 
     async def _give_way(self, message: Delivered[Any], states: bytes) -> None:
         """Postpone a batch whose callback was refused for now. Its jobs' outcomes may expire meanwhile."""
         with suppress(CorgiError):  # the next turn asks the jobs again
             await self._save(message, {_key(message, _STATES_SUFFIX): zlib.compress(states)}, _Checks(0.0, 0.0))
-        self._refuse(message, Postponed(self._pauses.pause_s(self._loop.time(), len(states))))
+        self._outcomes.refuse(message, Postponed(self._pauses.pause_s(self._loop.time(), len(states))))
 
 
 def _checks_of(message: Delivered[bytes], saved: KeyRecord | None) -> _Checks:

@@ -13,7 +13,7 @@ from typing import Protocol, runtime_checkable
 
 from corgi.base.errors import CorgiError
 from corgi.base.mirroring import handover, mirrors
-from corgi.client.consume.delivered import AssignedUnit
+from corgi.client.consume.partitions.units import AssignedUnit
 from corgi.client.consume.store import NOT_BEGUN, EarlierOffset, HistoryStore, LocalUnit, Store
 from corgi.client.topics.api import Topics
 from corgi.client.transport.requests import ask_for

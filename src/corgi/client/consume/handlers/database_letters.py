@@ -16,7 +16,8 @@ from corgi.base.jobs.dead_letters import OFFSET, PARTITION
 from corgi.base.support.offset_ranges import contains
 from corgi.base.topics.part_names import dead_topic
 from corgi.client.consume.dead_letters import DeadLetterWriter, number_in
-from corgi.client.consume.delivered import AssignedUnit, Delivered, message_fields
+from corgi.client.consume.delivered import Delivered, message_fields
+from corgi.client.consume.partitions.units import AssignedUnit
 from corgi.client.consume.replay import replay
 from corgi.client.consume.store import LocalUnit, Store
 from corgi.client.messages import Message

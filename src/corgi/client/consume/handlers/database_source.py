@@ -21,7 +21,7 @@ Invariant: each partition has one transaction at a time, in offset order.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from math import inf
 from typing import Any
 
@@ -29,25 +29,18 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.base.limits import MIB
 from corgi.client.arguments import Duration
-from corgi.client.consume.delivered import (
-    AssignedUnit,
-    Delivered,
-    InFlightCommit,
-    Result,
-    UnitState,
-    is_held,
-    location,
-)
+from corgi.client.consume.delivered import Delivered, location
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.database_history import DatabaseHistory
 from corgi.client.consume.handlers.database_letters import DatabaseLetters
-from corgi.client.consume.handlers.runner import HandlerRunner
 from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.crash_suspects import CrashSuspects, give_up, has_crashed, is_exhausted
 from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.partitions.units import AssignedUnit, InFlightCommit, UnitMessage, UnitState, is_held
+from corgi.client.consume.result_batches import Result
 from corgi.client.consume.retry_policy import error_text
-from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
+from corgi.client.consume.source import AttemptWithdrawn, NoListener, SourceListener, SourceStatistics
 from corgi.client.consume.store import NOT_BEGUN, ExactStore, HandlerFailedError, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
@@ -74,9 +67,9 @@ class _Backlog:
         self.unit = unit
         self.stored_offset = unit.start
         self.batch_size = batch_size
-        self.queue: deque[Delivered[Any]] = deque()
+        self.queue: deque[UnitMessage] = deque()
         self.bytes = 0
-        self.batch: list[Delivered[Any]] = []
+        self.batch: list[UnitMessage] = []
         self.batch_end = 0  # the offset to store with it, which is past the transaction markers that follow it
         self.busy = False
         self.timer: asyncio.TimerHandle | None = None
@@ -119,8 +112,8 @@ class DatabaseSource:
         options: ConsumeOptions,
         batch_max: int,
         failures: FailureHandler,
-        runner: HandlerRunner,
     ) -> None:
+        self.abort: Callable[[BaseException], None] = lambda _: None  # ends the run with an error
         self.handled = self.transactions = self.withdrawn = 0
         self._shell = shell
         self._store = store
@@ -128,9 +121,9 @@ class DatabaseSource:
         self._first_offsets: dict[LocalUnit, int] = {}  # where this run began, in case the database loses the row
         self._batch_max = batch_max
         self._failures = failures
-        self._runner = runner
+        self.listener: SourceListener = NoListener()
         self._backlogs: dict[AssignedUnit, _Backlog] = {}
-        self._started: dict[tuple[str, int], _Backlog] = {}  # from take() until transact()
+        self._started: dict[tuple[str, int], _Backlog] = {}  # from its start until transact()
         self._rotation: deque[_Backlog] = deque()
         self._recoveries: set[asyncio.Task[None]] = set()
         self._member = GroupMember(shell, options, self, None, self._find_offset)
@@ -178,7 +171,10 @@ class DatabaseSource:
     def error(self) -> CorgiError | None:
         return self._member.error
 
-    def take(self) -> Delivered[Any] | None:
+    def starts(self, until: float) -> Iterator[tuple[UnitMessage]]:
+        return zip(iter(self._take, None))
+
+    def _take(self) -> UnitMessage | None:
         self._read()
         while self._rotation:
             backlog = self._rotation.popleft()
@@ -200,35 +196,35 @@ class DatabaseSource:
             return backlog.batch[0]
         return None
 
-    def holds(self, message: Delivered[Any]) -> bool:
+    def holds(self, message: UnitMessage) -> bool:
         return is_held(message)
 
-    async def start(self, message: Delivered[Any]) -> bool:
+    async def start(self, message: UnitMessage) -> bool:
         """Mark the first message of a batch. After a crash it runs alone, and the batches grow again."""
         return await self._suspects.start(message)
 
     def drain(self) -> None:
         """Do nothing: a partition is handed over as a whole."""
 
-    async def ack_first(self, message: Delivered[Any]) -> bool:
+    async def ack_first(self, message: UnitMessage) -> bool:
         raise AssertionError("a database source has no at-most-once mode")
 
-    def ack(self, message: Delivered[Any]) -> None:
+    def ack(self, message: UnitMessage) -> None:
         if (backlog := self._backlogs.get(message.held)) is not None:
             backlog.batch_size = min(self._batch_max, backlog.batch_size * 2)
             self._count_committed(backlog.batch)
             self._finish(backlog, len(backlog.batch))
 
-    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+    def requeue(self, message: UnitMessage, delay_s: float, reason: str) -> None:
         self._member.count_failure(message, delay_s)
         message.attempt += 1
         self._roll_back(self._backlogs[message.held], delay_s, batch_size=1)
 
     async def commit(
-        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+        self, message: UnitMessage, results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
         """Move the database's offset past a message whose dead letter has been published."""
-        unit: AssignedUnit = message.held
+        unit = message.held
         backlog = self._backlogs.get(unit)
         if backlog is None:
             return
@@ -273,7 +269,7 @@ class DatabaseSource:
     # MemberListener
 
     def notify(self) -> None:
-        self._runner.notify()
+        self.listener.notify()
 
     def drained(self, unit: AssignedUnit) -> None:
         """Forget a partition that is being handed over, unless its last transaction is still running."""
@@ -281,7 +277,7 @@ class DatabaseSource:
             self._forget(unit)
 
     def dropped(self, unit: AssignedUnit) -> None:
-        self._runner.revoked(unit)
+        self.listener.revoked(unit)
         self._suspects.end_all(unit)
         self._forget(unit)
 
@@ -291,7 +287,7 @@ class DatabaseSource:
             backlog.timer.cancel()
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
-        self._runner.notify()
+        self.listener.notify()
 
     def copy_refused(self) -> None:
         """Do nothing: dead letters are never part of this source's commits."""
@@ -302,7 +298,7 @@ class DatabaseSource:
         """Distribute the messages that have arrived to their partitions' backlogs."""
         try:
             while messages := self._member.take(fair=True):
-                unit: AssignedUnit = messages[0].held
+                unit = messages[0].held
                 backlog = self._backlog_of(unit)
                 backlog.queue.extend(messages)
                 backlog.bytes += sum(map(_size, messages))
@@ -323,9 +319,9 @@ class DatabaseSource:
         backlog.busy = bool(backlog.queue)
         if backlog.busy:
             self._rotation.append(backlog)
-        self._runner.notify()
+        self.listener.notify()
 
-    def _count_committed(self, messages: Sequence[Delivered[Any]]) -> None:
+    def _count_committed(self, messages: Sequence[UnitMessage]) -> None:
         self.transactions += 1
         self.handled += len(messages)
 
@@ -413,7 +409,7 @@ class DatabaseSource:
     async def _give_up(self, unit: AssignedUnit, error: Exception) -> None:
         """Drop the partition if this consumer was fenced. Any other permanent error ends the run."""
         if not (isinstance(error, CorgiError) and error.code == "consumer-fenced"):
-            self._runner.abort(error)
+            self.abort(error)
             return
         logger.warning("%s/%d: %s", unit.topic, unit.partition, error)
         try:
@@ -467,7 +463,7 @@ class DatabaseSource:
                 await self._confirm_fenced(unit, error)
             raise
         except Exception as fault:
-            self._runner.abort(fault)
+            self.abort(fault)
             raise CorgiError("closed", f"the database raised {error_text(fault)}") from fault
         return offset
 
@@ -522,5 +518,5 @@ def _is_offset_in_doubt(error: Exception) -> bool:
     return isinstance(error, StoreTroubleError)
 
 
-def _size(message: Delivered[Any]) -> int:
+def _size(message: UnitMessage) -> int:
     return len(message.value or b"") + len(message.key or b"")

@@ -4,11 +4,9 @@ Heartbeats and acknowledgements run on the same loop as the handlers. ``StartGat
 most one blocking handler, and ``BlockingMonitor`` finds out which handler it was.
 """
 
-import asyncio
 import logging
 import types
-from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Any, Protocol
@@ -17,78 +15,42 @@ from corgi.client.consume.delivered import Delivered, location
 
 logger = logging.getLogger("corgi.client")
 ITERATION_S = 0.010  # handlers may start for this long before the loop must poll its sockets again
+ADMITTED_MAX = 1 << 14  # more than any run has slots
 COMPUTING_S = 0.050  # handlers that do not yield for this long, one after another, are taken to compute
 BLOCKED_S = 1.0  # a handler that does not yield for this long is reported
 WARNING_INTERVAL_S = 10.0
+ENDED = object()  # in place of what a coroutine awaits next
 REMEMBERED_SESSIONS = 5  # session timeouts for which a blocking attempt is remembered
 
 
 class StartGate:
-    """Stops all workers from starting handlers after ``open_until``, until the loop has run another iteration."""
+    """Limits the handlers that start in one event loop iteration: until ``open_until``, and to a number that wait."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.open_until = -inf
-        self._loop = loop
         self._clock = clock
-        self._waiters: deque[asyncio.Future[bool]] = deque()
+        self._admitted = 1
 
-    async def wait(self) -> None:
-        """Return when this worker may start a handler."""
-        first = False
-        while not first and self._clock() > self.open_until:
-            future: asyncio.Future[bool] = self._loop.create_future()
-            if not self._waiters:
-                self._loop.call_soon(self._open, 1)
-            self._waiters.append(future)
-            first = await future
+    def open(self) -> int:
+        """Return how many handlers may be left waiting in this iteration. Each might block when it resumes.
 
-    def _open(self, count: int) -> None:
-        """Admit ``count`` workers, and twice as many in the next iteration unless one of them blocks."""
+        The number doubles while the iterations are short. After a long one, it is 0 once, so that the loop first reads
+        its sockets and runs its timers.
+        """
         now = self._clock()
-        if now > self.open_until:
-            count = 1
+        if not self._admitted:
+            self._admitted = 1
+        else:
+            self._admitted = 0 if now > self.open_until else min(2 * self._admitted, ADMITTED_MAX)
         self.open_until = now + ITERATION_S
-        for number in range(min(count, len(self._waiters))):
-            future = self._waiters.popleft()
-            if not future.done():
-                future.set_result(number == 0)
-        if self._waiters:
-            self._loop.call_soon(self._open, 2 * count)
+        return self._admitted
 
 
-class Stopwatch(Protocol):
-    """When a task last resumed. The task may also reset that."""
+class Observed(Protocol):
+    """An attempt, as the monitor sees it."""
 
+    messages: Sequence[Delivered[Any]]
     checked_at: float
-
-
-@types.coroutine
-def observed(
-    coroutine: Coroutine[Any, Any, None],
-    stopwatch: Stopwatch,
-    clock: Callable[[], float],
-    threshold_s: float,
-    report: Callable[[float], None],
-) -> Generator[Any, Any]:
-    """Run a coroutine, and report each time that it suspends after occupying the loop for over ``threshold_s``."""
-    step: Callable[[Any], Any] = coroutine.send
-    send, value = step, None
-    while True:
-        stopwatch.checked_at = clock()
-        try:
-            awaited = step(value)
-        except StopIteration:
-            return
-        if clock() - stopwatch.checked_at > threshold_s:
-            report(clock() - stopwatch.checked_at)
-        step, value = send, None
-        try:
-            yield awaited
-        except GeneratorExit:
-            coroutine.close()
-            raise
-        except BaseException as thrown:  # noqa: BLE001 - passed on to the coroutine
-            step, value = coroutine.throw, thrown
 
 
 @dataclass(slots=True)
@@ -130,6 +92,34 @@ class BlockingMonitor:
     def computes(self) -> bool:
         """Whether handlers have occupied the loop for most of the recent time. A single pause does not count."""
         return self._clock() < self._computes_until
+
+    @types.coroutine
+    def observe(self, attempt: Observed, steps: Generator[Any, Any], awaited: object) -> Generator[Any, Any]:
+        """Continue a coroutine's ``__await__()`` whose first step has yielded ``awaited``, and check each step."""
+        while awaited is not ENDED:
+            self.check(attempt)
+            thrown = None
+            try:
+                yield awaited
+            except GeneratorExit:
+                steps.close()
+                raise
+            except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
+                thrown = error
+            attempt.checked_at = self._clock()
+            try:
+                awaited = next(steps, ENDED) if thrown is None else steps.throw(thrown)
+            except StopIteration:
+                return
+            finally:
+                del thrown  # its traceback refers to this frame
+
+    def check(self, attempt: Observed) -> None:
+        """Record an attempt that has occupied the event loop for over ``threshold_s``."""
+        now = self._clock()
+        if now - attempt.checked_at > self.threshold_s:
+            self.blocked(attempt.messages, now - attempt.checked_at)
+        attempt.checked_at = now
 
     def blocked(self, messages: Sequence[Delivered[Any]], duration_s: float) -> None:
         """Record that the handler of these messages did not yield for ``duration_s``."""

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -11,6 +11,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs import job_results
 from corgi.base.jobs.job_results import PROGRESS_BYTES_MAX
 from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.leases.queue_partition import WorkerMessage
 from corgi.client.core.queue_workers import Attachment
 from corgi.client.publish.publishing import Publisher
 from corgi.client.tasks import start_task
@@ -46,7 +47,7 @@ class ProgressWriter:
             raise CorgiError("record-too-large", text, hint="report a number or a short text")
         if (token := job_results.token_of(message.headers)) is None:
             return
-        self._reporting[message.held.work] = None
+        self._reporting[cast("WorkerMessage", message).held.work] = None
         if message.topic in self._topics:
             self._latest[self._topics[message.topic], message.partition, job_results.progress_key(token)] = encoded
             if not self._is_due:

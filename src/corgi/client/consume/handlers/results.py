@@ -13,9 +13,9 @@ from corgi.base.jobs.job_headers import check_job_headers
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import Headers, as_bytes, header_list, topic_name
-from corgi.client.consume.delivered import Delivered, Result, result_in
+from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.placement import Placement
-from corgi.client.consume.result_batches import pack, size_of
+from corgi.client.consume.result_batches import Result, pack, result_in, size_of
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, Value

@@ -5,14 +5,13 @@ programs install none. Observation costs a job nothing unless each job is report
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Protocol, Self
 
 from corgi.client.consume.delivered import Delivered
-from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.threads import DaemonPool, HandlerPool
 from corgi.client.consume.retry_policy import Postponed, Rejected
 
@@ -34,6 +33,10 @@ class Supervision(Protocol):
     def job_ended(self, run: SupervisedRun, jobs: Sequence[Delivered[Any]], outcome: str, seconds: float) -> None: ...
 
 
+class SampledAttempt(Protocol):
+    copies: Sequence[Delivered[Any]]  # those of its handler, while that runs
+
+
 class SupervisedRun:
     """One call of ``mq.run``, ``run_batches`` or ``run_in``. The supervision knows it during ``async with``.
 
@@ -43,7 +46,7 @@ class SupervisedRun:
         grace_s: How long running handlers may continue, once the supervision has stopped the run.
         failure: What fails the attempts that this stop interrupts. With None, their jobs lose no attempt.
         has_interrupted: Whether handlers were still running when the run ended.
-        attempts: Those of the run's workers, once it has found its topics. Any thread may read them.
+        attempts: The attempts of each of its runners, once it has found its topics. Any thread may read them.
     """
 
     supervision: ClassVar[Supervision | None] = None
@@ -58,7 +61,7 @@ class SupervisedRun:
         self.grace_s: float | None = None
         self.failure: Exception | None = None
         self.has_interrupted = False
-        self.attempts: list[Attempt] = []
+        self.attempts: list[Collection[SampledAttempt]] = []
 
     async def __aenter__(self) -> Self:
         if self.supervision is not None:
@@ -79,6 +82,10 @@ class SupervisedRun:
             return None
         return partial(self.supervision.job_ended, self)
 
+    def running_jobs(self) -> list[Sequence[Delivered[Any]]]:
+        """Return the messages of each running handler. Any thread may call this."""
+        return [jobs for attempts in self.attempts.copy() for attempt in list(attempts) if (jobs := attempt.copies)]
+
     def stop_within(self, grace_s: float, failure: Exception | None) -> None:
         """Start a graceful shutdown. Any thread, and a signal handler, may call this."""
         self.grace_s = grace_s
@@ -90,9 +97,9 @@ class SupervisedRun:
 class JobReport:
     """A ``with`` block around one call of a handler, which reports how it ended."""
 
-    def __init__(self, report: Reporter, attempt: Attempt, clock: Callable[[], float]) -> None:
+    def __init__(self, report: Reporter, jobs: Sequence[Delivered[Any]], clock: Callable[[], float]) -> None:
         self._report = report
-        self._jobs = attempt.handed
+        self._jobs = jobs
         self._clock = clock
         self._started_at = clock()
 

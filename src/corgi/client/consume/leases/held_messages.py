@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Container, Iterable, Sequence
 from itertools import dropwhile, repeat
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs.job_headers import priority_of
 from corgi.base.records import read_batch
-from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.delivered import DETACHED, Delivered, Holder, Settler
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
 from corgi.wire.queue_messages import Taken
 
@@ -42,9 +42,11 @@ class CrashRecord(NamedTuple):
 NO_CRASHES = CrashRecord()
 
 
-class QueueMessage(Delivered[Any], gc=True):
+class QueueMessage[H: Holder = Holder](Delivered[Any], gc=True):
     """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
 
+    if TYPE_CHECKING:
+        held: H = ...  # type: ignore[assignment]
     lane: Lane = b""
     line: Any = None  # the list of its queue's messages that are held here
     ready_since: int = 0
@@ -60,31 +62,33 @@ class QueueMessage(Delivered[Any], gc=True):
     def is_head(self) -> bool:
         return not self.line or self.line[0] is self
 
-    def with_followers(self) -> list[QueueMessage]:
+    def with_followers(self) -> list[Self]:
         """Return this message and those after it in its line."""
         return list(dropwhile(lambda other: other is not self, self.line)) if self.line else [self]
 
 
-class HeldMessages(ABC):
-    """The ``Listener`` of one attachment, and the ``held`` of its messages.
+class HeldMessages[H: Holder](ABC):
+    """The ``Listener`` of one attachment, and the ``held`` of its messages. ``H`` is the subclass.
 
     Attributes:
+        keeper: The settler of its messages, if the application receives these and not copies.
         open: The leased and unsettled messages, by offset.
         ready: The heads that may start, in order.
     """
 
     def __init__(self, workers: QueueWorkers, topic: str, spec: WorkerSpec) -> None:
+        self.keeper: Settler = DETACHED
         self.topic = topic
-        self.open: dict[int, QueueMessage] = {}
-        self.ready: deque[QueueMessage] = deque()
-        self._lines: dict[Lane, list[QueueMessage]] = {}
+        self.open: dict[int, QueueMessage[H]] = {}
+        self.ready: deque[QueueMessage[H]] = deque()
+        self._lines: dict[Lane, list[QueueMessage[H]]] = {}
         self.work = workers.begin(spec, self)
 
     def has(self, message: Delivered[Any]) -> bool:
         """Return whether this very object is leased. After a lost lease, a new object can have the same offset."""
         return self.open.get(message.offset) is message
 
-    def waiting_followers(self) -> list[QueueMessage]:
+    def waiting_followers(self) -> list[QueueMessage[H]]:
         """Return the messages that wait after a head."""
         return [message for line in self._lines.values() for message in line[1:] if message.state == RESERVED]
 
@@ -101,7 +105,7 @@ class HeldMessages(ABC):
         tries, unordered, suspects = dict(delivery.tries), frozenset(delivery.unordered), frozenset(delivery.orphans)
         topic, partition, leased, lines = self.topic, self.work.spec.partition, self.open, self._lines
         crashes = _crashes_in(delivery) if suspects else {}
-        heads = []
+        holder, heads = cast("H", self), []
         for record in records:
             offset, key, value = record.offset, record.key, record.value
             lane = offset if key is None or offset in unordered else key
@@ -109,7 +113,7 @@ class HeldMessages(ABC):
                 continue
             attempt = 1 + tries[offset] if offset in tries else 1
             message = leased[offset] = QueueMessage(
-                topic, partition, offset, record.timestamp, key, value, tuple(record.headers), attempt, self, None,
+                topic, partition, offset, record.timestamp, key, value, tuple(record.headers), attempt, holder, None,
                 value, offset in suspects, False, lane,
             )  # fmt: skip
             if offset in crashes:
@@ -138,7 +142,7 @@ class HeldMessages(ABC):
         self.reached_head(messages if keyless else self._line_up(messages))
         return True
 
-    def _line_up(self, messages: list[QueueMessage]) -> list[QueueMessage]:
+    def _line_up(self, messages: list[QueueMessage[H]]) -> list[QueueMessage[H]]:
         """Append messages with keys to their lines, and return those that are heads."""
         lines, heads = self._lines, []
         for message in messages:
@@ -162,7 +166,7 @@ class HeldMessages(ABC):
         if heads:
             self.reached_head(heads)
 
-    def forget(self, messages: Sequence[QueueMessage]) -> None:
+    def forget(self, messages: Sequence[QueueMessage[H]]) -> None:
         """Remove held messages in any state and position. Those that remain move up in their lines."""
         gone = set(map(id, messages))
         self.work.spent.update([message.offset for message in messages if message.state != RESERVED])
@@ -190,7 +194,7 @@ class HeldMessages(ABC):
         self._lines.clear()
 
     @abstractmethod
-    def reached_head(self, messages: list[QueueMessage]) -> None:
+    def reached_head(self, messages: list[QueueMessage[H]]) -> None:
         """Classify new heads. Most are added to ``ready``."""
 
     # Listener

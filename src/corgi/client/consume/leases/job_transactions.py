@@ -10,9 +10,8 @@ after ``LIFE_S``.
 from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.delivered import Result
 from corgi.client.consume.partitions.commit_transactions import INTERRUPTIONS, LIFE_S, STEP_S
-from corgi.client.consume.result_batches import pack
+from corgi.client.consume.result_batches import Result, pack
 from corgi.client.publish.transactions import OwnProducers, TwoPhases
 from corgi.client.transport.shell import Shell
 from corgi.wire.transaction_messages import Acknowledgement

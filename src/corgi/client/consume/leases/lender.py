@@ -34,6 +34,8 @@ SESSION_MS = 10_000
 WAIT_S_MIN = 0.2  # a leader does not report that it has nothing, so even a short poll waits
 STRAGGLERS_S = 0.05  # how long a poll that has messages waits for the other partitions
 
+type _Message = QueueMessage[_Partition]
+
 
 class LeaseTerms(NamedTuple):
     """What a consumer asks for. `key` selects one queue, and `limit` bounds its unsettled messages."""
@@ -204,10 +206,10 @@ class Lender:
             taken.append(Leased(Message(*message_fields(message)), message.attempt, self._receipt(message)))
         return taken
 
-    def _receipt(self, message: QueueMessage) -> str:
+    def _receipt(self, message: _Message) -> str:
         return str(receipt_of(message, self.terms.attempts, message.held.work.resets))
 
-    async def _settle_expired(self, messages: list[QueueMessage], action: Literal["retry", "reject"]) -> None:
+    async def _settle_expired(self, messages: list[_Message], action: Literal["retry", "reject"]) -> None:
         verdicts = [Verdict(self._receipt(message), action, 0, LEASE_EXPIRED) for message in messages]
         with contextlib.suppress(CorgiError):
             await self.settle(self.topic, verdicts, as_worker=True)
@@ -220,7 +222,7 @@ class Lender:
     def _room(self) -> int:
         return self.terms.limit - sum([len(partition.deadlines) for partition in self._partitions])
 
-    def _first_leases(self) -> list[tuple[float, QueueMessage]]:
+    def _first_leases(self) -> list[tuple[float, _Message]]:
         """Return the started heads with their deadlines. A retry of a head also returns its followers."""
         leases = [(at, one.open[offset]) for one in self._partitions for offset, at in one.deadlines.items()]
         return [(deadline, message) for deadline, message in leases if message.is_head]
@@ -243,49 +245,49 @@ class Lender:
         self.update()
 
 
-class _Partition(HeldMessages):
+class _Partition(HeldMessages["_Partition"]):
     """The messages of one attachment. ``deadlines`` has those that the consumer has received, by offset."""
 
     def __init__(self, lender: Lender, spec: WorkerSpec) -> None:
         self.deadlines: dict[int, float] = {}
-        self._exhausted: list[QueueMessage] = []
+        self._exhausted: list[_Message] = []
         self._lender = lender
         super().__init__(lender.core.queue_workers, lender.topic, spec)
 
-    def available(self, limit: int) -> list[QueueMessage]:
+    def available(self, limit: int) -> list[_Message]:
         """Return the messages that may be delivered now, in order."""
         if not self.open or not self._lender.core.queue_workers.holds(self.work):
             return []
         return list(islice(self.ready if self.work.spec.queue is None else self._unstarted(), limit))
 
-    def start(self, message: QueueMessage, state: int, deadline: float) -> None:
+    def start(self, message: _Message, state: int, deadline: float) -> None:
         if message.is_head:
             self.ready.remove(message)
         message.state = state
         self.deadlines[message.offset] = deadline
 
-    def give_back(self, message: QueueMessage) -> None:
+    def give_back(self, message: _Message) -> None:
         """Return a message to the leader, with its followers, if it is still held."""
         if self.has(message):
             self.forget(message.with_followers())
             self._lender.core.queue_workers.renew(self.work)
 
-    def pop_exhausted(self) -> list[QueueMessage]:
+    def pop_exhausted(self) -> list[_Message]:
         """Return the waiting messages without attempts, each once."""
         messages, self._exhausted = self._exhausted, []
         return [message for message in messages if self.has(message) and message.state == RESERVED]
 
-    def _unstarted(self) -> Iterator[QueueMessage]:
+    def _unstarted(self) -> Iterator[_Message]:
         return (message for message in self.open.values() if message.state == RESERVED)
 
     # HeldMessages
 
     @override
-    def reached_head(self, messages: list[QueueMessage]) -> None:
+    def reached_head(self, messages: list[_Message]) -> None:
         self.ready += messages
 
     @override
-    def forget(self, messages: Sequence[QueueMessage]) -> None:
+    def forget(self, messages: Sequence[_Message]) -> None:
         for message in messages:
             self.deadlines.pop(message.offset, None)
         super().forget(messages)

@@ -10,8 +10,7 @@ from corgi.base.ids import Offset
 from corgi.base.jobs.retry_tracebacks import RetryTracebacks, group_tracebacks
 from corgi.base.jobs.settlements import Cause
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
-from corgi.client.consume.delivered import Result
-from corgi.client.consume.result_batches import ResultBatches
+from corgi.client.consume.result_batches import Result, ResultBatches
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.publish.transactions import Part
 from corgi.wire.queue_messages import SettleMessages

@@ -17,13 +17,14 @@ from functools import partial
 from typing import Any, cast
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
 from corgi.client.arguments import between
-from corgi.client.consume.delivered import Delivered, not_delivered
+from corgi.client.consume.delivered import Decode, Delivered, decoded_value, not_delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.runner import Decode, decoded_value
 from corgi.client.consume.leases import receipts
-from corgi.client.consume.leases.held_messages import REPORTED, QueueMessage
+from corgi.client.consume.leases.held_messages import REPORTED
 from corgi.client.consume.leases.inbox import Inbox
+from corgi.client.consume.leases.queue_partition import WorkerMessage
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.received import Received, Settlement
@@ -52,7 +53,7 @@ class Lease:
 
     __slots__ = ("_continuation", "_once", "_resets", "_start", "message", "pump")
 
-    def __init__(self, pump: Pump, message: QueueMessage) -> None:
+    def __init__(self, pump: Pump, message: WorkerMessage) -> None:
         self.pump = pump
         self.message = message
         self._resets = message.held.work.resets
@@ -85,13 +86,13 @@ class Lease:
         """Report the job as running until ``finish``, even once it is acknowledged."""
         self._continuation = Continuation(self.pump.shell.precise_time())
         self._continuation.cancelled = self.message.cancelled
-        self.message.held.work.continuations.running[self.message.offset] = self._continuation
+        self.message.held.work.continuations.running[Offset(self.message.offset)] = self._continuation
 
     def finish(self) -> None:
         """Reverse ``keep_running``."""
         running = self.message.held.work.continuations.running
-        if self._continuation is not None and running.get(self.message.offset) is self._continuation:
-            running.pop(self.message.offset, None)
+        if self._continuation is not None and running.get(Offset(self.message.offset)) is self._continuation:
+            running.pop(Offset(self.message.offset), None)
 
     def settle(self, verdict: Decision) -> Settlement:
         """Validate the verdict in the caller's thread, and pass it to the event loop."""
@@ -168,8 +169,9 @@ class Pump:
         self._calls_ended = False
         self._routes: list[TopicRoute] = []
         self._source = QueueSource(
-            shell, (), group, session_ms, failures, self, exact=True, deliver_exhausted=deliver_exhausted
+            shell, (), group, session_ms, failures, exact=True, deliver_exhausted=deliver_exhausted
         )
+        self._source.listener = self
         del shell.on_close[self._source.close]
         shell.on_close[self.close] = None
         self._changing_topics = asyncio.Lock()
@@ -195,7 +197,7 @@ class Pump:
                 _ = self.submit(partial(self.settle, message, RELEASE, None))
         return taken
 
-    def start(self, message: QueueMessage) -> Settlement:
+    def start(self, message: WorkerMessage) -> Settlement:
         if message._suspect and not message.state:
             return self.submit(partial(self._start_suspect, message))
         if message.held.start(message):
@@ -257,7 +259,7 @@ class Pump:
             self.notify()
 
     def settle(
-        self, message: QueueMessage, verdict: Decision, failure: Exception | None, settlement: Settlement
+        self, message: WorkerMessage, verdict: Decision, failure: Exception | None, settlement: Settlement
     ) -> None:
         source = self._source
         self._unsettled.pop(id(message), None)
@@ -318,7 +320,7 @@ class Pump:
     def idle(self) -> bool:
         return len(self._unsettled) < self.prefetch
 
-    def notify(self, count: int = 1) -> None:
+    def notify(self) -> None:
         if self._source.error is not None:
             self._end(self._source.error)
         elif not self._fill_due:
@@ -355,7 +357,7 @@ class Pump:
         except CorgiError as error:
             self._end(error)
 
-    def _start_suspect(self, message: QueueMessage, settlement: Settlement) -> None:
+    def _start_suspect(self, message: WorkerMessage, settlement: Settlement) -> None:
         def confirmed(started: bool) -> None:
             if not started:
                 self._unsettled.pop(id(message), None)
@@ -390,7 +392,7 @@ class Pump:
                 Received(
                     message.topic, message.partition, message.offset, message.timestamp, message.key, value,
                     message.headers, message.attempt, not self._failures.policy.allows(message.attempt),
-                    message._suspect, Lease(self, cast("QueueMessage", message)),
+                    message._suspect, Lease(self, message),
                 )
             )  # fmt: skip
             self._unsettled[id(message)] = admitted[-1]

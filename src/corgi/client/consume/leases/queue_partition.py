@@ -16,10 +16,10 @@ from typing import Any, Protocol, cast, override
 from corgi.base.errors import CorgiError, error_from_number, write_error
 from corgi.base.ids import Offset
 from corgi.base.jobs.settlements import Cause
-from corgi.client.consume.delivered import Delivered, Result, Settler
+from corgi.client.consume.delivered import Delivered, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
 from corgi.client.consume.leases.pending_settlements import PendingRetry, PendingSettlements, SettlementBatch
-from corgi.client.consume.result_batches import pack
+from corgi.client.consume.result_batches import Result, pack
 from corgi.client.consume.retry_policy import Postponed, Waiting
 from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
@@ -41,13 +41,14 @@ GATHER_S = 0.03  # or for this long
 LENT_STEP = 16  # in which waiting handlers raise the credit, since each change costs a request
 REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
 
+type WorkerMessage = QueueMessage[QueuePartition]
 Watcher = Callable[[CorgiError | None], None]
 
 
 class PartitionEvents(Protocol):
     """The consumer, as its partitions see it."""
 
-    def reached_head(self, partition: QueuePartition, messages: list[QueueMessage]) -> None:
+    def reached_head(self, partition: QueuePartition, messages: list[WorkerMessage]) -> None:
         """Each of these messages is now the first unsettled one of its queue."""
         ...
 
@@ -67,18 +68,18 @@ class PartitionEvents(Protocol):
         """A lease has lapsed, perhaps behind a delivery that has not arrived yet."""
         ...
 
-    def cancelled(self, messages: list[QueueMessage]) -> None:
+    def cancelled(self, messages: list[WorkerMessage]) -> None:
         """An operator has cancelled these messages, which have started."""
         ...
 
-    def survives(self, message: QueueMessage) -> bool:
+    def survives(self, message: WorkerMessage) -> bool:
         """Return whether a started message continues after its lease has lapsed."""
         ...
 
     def fail(self, error: CorgiError) -> None: ...
 
 
-class QueuePartition(HeldMessages):
+class QueuePartition(HeldMessages["QueuePartition"]):
     """The messages of a consumer that settles them itself.
 
     Attributes:
@@ -89,7 +90,6 @@ class QueuePartition(HeldMessages):
     def __init__(
         self, shell: Shell, topic: str, spec: WorkerSpec, events: PartitionEvents, settler: Settler | None
     ) -> None:
-        self.keeper = settler
         self.credit = spec.room
         self.commits = 0
         self.run_starts = 0
@@ -114,12 +114,13 @@ class QueuePartition(HeldMessages):
         self._renew_when_attached = False
         self._settled_in_term: int | None = None  # the oldest term of acknowledgements confirmed while detached
         super().__init__(shell.core.queue_workers, topic, spec)
+        self.keeper = settler or self.keeper
 
-    def is_leased(self, message: QueueMessage) -> bool:
+    def is_leased(self, message: WorkerMessage) -> bool:
         """Return whether no other consumer can have this message. Any thread may call this."""
         return self.has(message) and not message.lapsed and self.work.trusted_at(self._shell.precise_time())
 
-    def start(self, message: QueueMessage) -> bool:
+    def start(self, message: WorkerMessage) -> bool:
         """Mark a message as started, and return whether it is still leased. Any thread may call this."""
         with self._starting:
             before, message.state = message.state, message.state or STARTED
@@ -129,9 +130,9 @@ class QueuePartition(HeldMessages):
             message.state = before
             return False
 
-    def start_batch(self, limit: int, *, followers: bool) -> list[QueueMessage]:
+    def start_batch(self, limit: int, *, followers: bool) -> list[WorkerMessage]:
         """Start ready messages and optionally their followers, up to the first retry or suspect."""
-        batch: list[QueueMessage] = []
+        batch: list[WorkerMessage] = []
         ready, space = self.ready, limit
         while space and ready and ready[0].attempt == 1 and not ready[0]._suspect:
             head = ready.popleft()
@@ -148,40 +149,29 @@ class QueuePartition(HeldMessages):
             return []
         return batch
 
-    @property
-    def leased_until(self) -> float:
-        """The time until which messages may start, unless the leader confirms the lease again."""
-        return self.work.confirmed_at + self.work.held_s
+    def run_from(self, message: WorkerMessage, limit: int, until: float) -> Iterator[tuple[WorkerMessage]]:
+        """Yield a started message, and start further ready ones while each was quick, up to ``limit`` in all.
 
-    def run_from(self, message: Any, limit: int) -> Iterator[QueueMessage]:
-        """Yield a started message and then start further ready ones, up to ``limit`` in all.
-
-        Resuming the iterator acknowledges the previous message, and is valid only if the event loop has not run since.
+        A job is *quick* if it is acknowledged, without a result, before the event loop runs again. Nothing else has
+        happened then, so the next one needs none of the checks of ``QueueSource.take``. None starts after ``until``.
         """
-        yield message
-        self.ack(message)  # this also schedules the request for the later acknowledgements
-        if self._shell.core.queue_workers.isolation.exclusive:
+        yield (message,)
+        work, acks = self.work, self._pending.acks
+        is_leased = until <= work.confirmed_at + work.held_s
+        if not is_leased or self._pending.results or self._shell.core.queue_workers.isolation.exclusive:
             return
-        ready, work, leased, acks, lines = self.ready, self.work, self.open, self._pending.acks, self._lines
-        for starts in range(self.run_starts + 1, self.run_starts + limit):
-            if not ready or ready[0]._suspect:
+        for _ in range(limit - 1):
+            if message.offset not in acks or not (ready := self.ready) or ready[0]._suspect:
                 return
             message = ready.popleft()
             message.state = STARTED
             if work.kept:  # see ``keeper``
                 message.state = RESERVED
                 return
-            self.run_starts = starts
-            yield message
-            acks[message.offset] = None  # as in ``ack``
-            del leased[message.offset]
-            if message.line:
-                if len(message.line) == 1:  # as in ``advance``
-                    del message.line[0], lines[message.lane]
-                else:
-                    self.advance((message,))
+            self.run_starts += 1
+            yield (message,)
 
-    def put_back(self, message: QueueMessage) -> None:
+    def put_back(self, message: WorkerMessage) -> None:
         """Undo the start of a message. It runs again without using an attempt."""
         if message.is_head or message.lapsed or message.cancelled:
             self.release(message, lambda _: None)
@@ -189,7 +179,7 @@ class QueuePartition(HeldMessages):
             message.state = RESERVED
 
     @override
-    def reached_head(self, messages: list[QueueMessage]) -> None:
+    def reached_head(self, messages: list[WorkerMessage]) -> None:
         self._events.reached_head(self, messages)
 
     @property
@@ -239,7 +229,7 @@ class QueuePartition(HeldMessages):
         self._events.lost(self, dropped)
         self._events.lapsed()
 
-    def _survives(self, message: QueueMessage) -> bool:
+    def _survives(self, message: WorkerMessage) -> bool:
         """A settlement is sent until it is answered, and would free the key of a redelivery that is still running."""
         return message.committing or message.rejected or bool(message.state and self._events.survives(message))
 
@@ -319,7 +309,7 @@ class QueuePartition(HeldMessages):
 
     # Queues
 
-    def _drop(self, messages: list[QueueMessage]) -> int:
+    def _drop(self, messages: list[WorkerMessage]) -> int:
         """Forget these messages, and return their number."""
         self.forget(messages)
         dropped = {message.offset for message in messages}
@@ -338,21 +328,24 @@ class QueuePartition(HeldMessages):
 
     # Settlement
 
-    def ack(self, message: Any) -> None:
+    def ack(self, message: WorkerMessage) -> None:
         """Acknowledge a leased head with the next request, and let its successor start."""
         self._pending.acks[message.offset] = None  # first, so that ``busy`` never misses it
         del self.open[message.offset]
-        if message.line:
-            self.advance((message,))
+        if line := message.line:
+            if len(line) == 1:  # as in ``advance``
+                del line[0], self._lines[message.lane]
+            else:
+                self.advance((message,))
         if not self._flush_due:
             self._flush_soon()
 
-    def ack_with_result(self, message: Any, result: Result) -> None:
+    def ack_with_result(self, message: WorkerMessage, result: Result) -> None:
         """Like ``ack``, and store a result atomically with the acknowledgement, unless the job was settled before."""
         self._pending.results[message.offset] = result
         self.ack(message)
 
-    def ack_batch(self, messages: Iterable[Any]) -> None:
+    def ack_batch(self, messages: Iterable[WorkerMessage]) -> None:
         """Like ``ack``, for messages in the order of their lines. Those that are no longer leased are ignored."""
         leased = self.open
         held = {one.offset: one for one in messages if one.offset in leased and leased[one.offset] is one}
@@ -362,29 +355,29 @@ class QueuePartition(HeldMessages):
         self.advance(held.values())
         self._flush_soon()
 
-    def retry(self, message: Any, delay_s: float, reason: str) -> None:
+    def retry(self, message: WorkerMessage, delay_s: float, reason: str) -> None:
         """Return a leased message, and the rest of its queue, with the next request."""
         delay_ms, traceback = int(delay_s * 1000), traceback_in(reason)
         self._return(message, PendingRetry(message.attempt, delay_ms, reason[:REASON_MAX], traceback=traceback))
 
-    def postpone(self, message: Any, postponed: Postponed) -> None:
+    def postpone(self, message: WorkerMessage, postponed: Postponed) -> None:
         """Like ``retry``, but the attempt does not count."""
         delay_ms, is_wait = int(postponed.delay_s * 1000), isinstance(postponed, Waiting)
         self._return(message, PendingRetry(message.attempt, delay_ms, "", self._next_postponement(), is_wait=is_wait))
 
-    def _return(self, message: Any, retry: PendingRetry) -> None:
+    def _return(self, message: WorkerMessage, retry: PendingRetry) -> None:
         self._pending.retries[message.offset] = retry
         self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()
 
-    def release(self, message: Any, then: Watcher) -> None:
+    def release(self, message: WorkerMessage, then: Watcher) -> None:
         """Return a leased message, and the rest of its queue, without counting an attempt."""
         self._release_watchers.append(then)
         self._drop(message.with_followers())
         self.set_credit(self.credit)
 
-    def release_unstarted(self, heads: Iterable[QueueMessage]) -> None:
+    def release_unstarted(self, heads: Iterable[WorkerMessage]) -> None:
         """Like ``release``, for several messages with one request."""
         self._drop([message for head in heads for message in head.with_followers()])
         self.set_credit(self.credit)

@@ -1,35 +1,36 @@
 """The source of messages for topics with queues, under ``mq.run``, ``mq.queue`` and ``mq.receiver``.
 
-It attaches to the leader of each partition. Partitions of all topics take turns by message or by run of quick jobs
-(``handlers/quick_runner``), and share one prefetch limit. A message is *reserved* until it starts, and returns to its
-queue without using up an attempt.
+It attaches to the leader of each partition. Partitions of all topics take turns by message or by run of quick jobs,
+and share one prefetch limit. A message is *reserved* until it starts, and returns to its queue without using up an
+attempt.
 """
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import groupby, repeat
+from itertools import chain, groupby, repeat
 from operator import attrgetter
-from typing import Any, Literal, cast
+from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.jobs.declarations import Declaration
 from corgi.base.jobs.settlements import NO_ATTEMPTS_LEFT
 from corgi.base.jobs.trace_records import FailedAttempt
-from corgi.client.consume.delivered import Delivered, Result, Settler
+from corgi.client.consume.delivered import Settler
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.leases.held_messages import MANY, REPORTED, RESERVED, STARTED, QueueMessage
+from corgi.client.consume.leases.held_messages import MANY, REPORTED, RESERVED, STARTED
 from corgi.client.consume.leases.job_transactions import JobTransactions
 from corgi.client.consume.leases.keeper import keep_leases
 from corgi.client.consume.leases.prefetch import CHECK_INTERVAL_S, Prefetch, even_credit, prefetch_limit
-from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
+from corgi.client.consume.leases.queue_partition import QueuePartition, WorkerMessage, is_passing
 from corgi.client.consume.leases.rejections import Rejections
 from corgi.client.consume.leases.suspects import Suspects, is_isolated
-from corgi.client.consume.retry_policy import Rejected
-from corgi.client.consume.source import SourceListener, SourceStatistics, Supply, runs_alone
+from corgi.client.consume.result_batches import Result
+from corgi.client.consume.retry_policy import Postponed, Rejected
+from corgi.client.consume.source import NoListener, SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
@@ -41,6 +42,7 @@ READER_CREDIT = 2_000  # for the reader of a single queue
 CLOSE_S = 5.0
 STOP_S = 1.0  # for the leaders' replies; without them they return the messages a few seconds later
 COMMIT_RETRY_S = 0.1
+RUN_MAX = 100  # quick jobs of one partition, before the next partition has its turn
 
 _attempt_of = attrgetter("attempt")
 
@@ -60,7 +62,6 @@ class QueueSource:
         group: str,
         session_ms: int,
         failures: FailureHandler,
-        listener: SourceListener,
         *,
         queue: bytes | None = None,
         settler: Settler | None = None,
@@ -86,14 +87,14 @@ class QueueSource:
         self._shell = shell
         self._group = group
         self._failures = failures
-        self._listener = listener
+        self.listener: SourceListener = NoListener()
         self._suspects = Suspects(shell.loop, shell.core.queue_workers, failures.policy_of, self._offer)
         self._isolation = shell.core.queue_workers.isolation
         self._exclusive = self._isolation.exclusive if queue is None else ()  # a job may need a reader to finish
         self._rejections = Rejections(shell, failures.policy_of)
         self._transactions = JobTransactions(shell)
         failures.reject_at_leader = self._reject
-        failures.postpone_at_leader = lambda message, postponed: message.held.postpone(message, postponed)
+        failures.postpone_at_leader = _postpone
         self._survivors = survivors
         self._declarations = declarations or {}
         self._rotation: deque[QueuePartition] = deque()  # partitions that may have ready messages
@@ -119,7 +120,7 @@ class QueueSource:
         pooled = queue is None and not exact
         self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes, batch=batch) if pooled else None
         if queue is None:
-            self._isolation.consumers[self] = lambda: listener.running
+            self._isolation.consumers[self] = lambda: self.listener.running
         shell.on_close[self.close] = None
         keep_leases(shell, session_ms / 1000)
 
@@ -171,7 +172,10 @@ class QueueSource:
 
     # Source
 
-    def take(self, *, reserve: bool = False) -> Delivered[Any] | None:
+    def starts(self, until: float) -> Iterator[tuple[WorkerMessage]]:
+        return chain.from_iterable(first.held.run_from(first, RUN_MAX, until) for first in iter(self.take, None))
+
+    def take(self, *, reserve: bool = False) -> WorkerMessage | None:
         """Return a message that has now started, unless it is a suspect or ``reserve`` is set; see ``start``."""
         rotation = self._rotation
         while rotation and not (self._closing or self._draining):
@@ -207,8 +211,8 @@ class QueueSource:
         following = [len(head.line) - 1 for partition in self._rotation for head in partition.ready if head.line]
         return Supply(count, sum(following))
 
-    def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
-        batch: list[Delivered[Any]] = []
+    def take_batch(self, limit: int, *, followers: bool) -> list[WorkerMessage]:
+        batch: list[WorkerMessage] = []
         rotation, lost = self._rotation, self._lost
         while rotation and len(batch) < limit and not (self._closing or self._draining):
             partition = rotation[0]
@@ -229,18 +233,18 @@ class QueueSource:
                 break
         return batch if self._lost == lost else list(filter(self.holds, batch))  # a lease may have lapsed meanwhile
 
-    def lane_of(self, message: Any) -> Hashable:
+    def lane_of(self, message: WorkerMessage) -> Hashable:
         return message.held, message.lane
 
-    def ack_batch(self, messages: Sequence[Delivered[Any]]) -> None:
+    def ack_batch(self, messages: Sequence[WorkerMessage]) -> None:
         for partition, run in groupby(messages, attrgetter("held")):
             partition.ack_batch(run)
 
-    def put_back(self, message: Delivered[Any]) -> None:
+    def put_back(self, message: WorkerMessage) -> None:
         if message.held.has(message):
             message.held.put_back(message)
 
-    def start_suspect(self, message: Any, then: Callable[[bool], None]) -> None:
+    def start_suspect(self, message: WorkerMessage, then: Callable[[bool], None]) -> None:
         """Start a suspect that was taken. ``then`` receives whether it may run. If not, it has been returned."""
 
         def confirmed(started: bool) -> None:
@@ -250,7 +254,7 @@ class QueueSource:
 
         self._suspects.start(message, confirmed)
 
-    async def start(self, message: Delivered[Any]) -> bool:
+    async def start(self, message: WorkerMessage) -> bool:
         started: asyncio.Future[bool] = self._shell.loop.create_future()
         self.start_suspect(message, lambda result: None if started.done() else started.set_result(result))
         try:
@@ -268,35 +272,35 @@ class QueueSource:
             if partition.credit or len(partition.open) < held:
                 partition.set_credit(0)
 
-    def holds(self, message: Delivered[Any]) -> bool:
+    def holds(self, message: WorkerMessage) -> bool:
         return bool(message.held.has(message))
 
-    async def ack_first(self, message: Delivered[Any]) -> bool:
+    async def ack_first(self, message: WorkerMessage) -> bool:
         if not await self._commit(message, (), None):
             return False
         self._acked_first.add(id(message))
         return True
 
-    def ack(self, message: Delivered[Any]) -> None:
-        partition: QueuePartition = message.held
+    def ack(self, message: WorkerMessage) -> None:
+        partition = message.held
         if partition.open.get(message.offset) is message:
             partition.ack(message)
         elif id(message) in self._acked_first:
             self._acked_first.remove(id(message))
             partition.advance((message,))
 
-    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+    def requeue(self, message: WorkerMessage, delay_s: float, reason: str) -> None:
         message.held.retry(message, delay_s, reason)
 
     async def commit(
-        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+        self, message: WorkerMessage, results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
-        cast("QueueMessage", message).committing = True
+        message.committing = True
         if any(result.group != message.held.work.spec.home for result in results):
             await self._commit_in_two_phases(message, results)
         elif await self._commit(message, results, None if failure is None else failure.error):
             message.held.advance((message,))
-            self._listener.notify()
+            self.listener.notify()
 
     def statistics(self) -> SourceStatistics:
         commits = sum([partition.commits for partition in self.partitions])
@@ -326,7 +330,7 @@ class QueueSource:
 
     # PartitionEvents
 
-    def reached_head(self, partition: QueuePartition, messages: list[QueueMessage]) -> None:
+    def reached_head(self, partition: QueuePartition, messages: list[WorkerMessage]) -> None:
         checks = 0 if self._prefetch is None else self._prefetch.checks
         if len(messages) >= MANY and max(map(_attempt_of, messages)) == 1:
             deque(map(setattr, messages, repeat("ready_since"), repeat(checks)), maxlen=0)
@@ -345,7 +349,7 @@ class QueueSource:
             self._in_rotation.add(partition)
             self._rotation.append(partition)
 
-    def _is_exhausted(self, message: QueueMessage) -> bool:
+    def _is_exhausted(self, message: WorkerMessage) -> bool:
         policy = self._failures.policy_of(message.topic)
         return not (policy.restarts or policy.allows(message.attempt))
 
@@ -353,12 +357,12 @@ class QueueSource:
         if self._prefetch is not None:
             self._prefetch.delivered(partition, count, size)
             self._check_soon()
-        self._listener.notify(len(partition.ready))
+        self.listener.notify()
 
     def attached(self, partition: QueuePartition) -> None:
         self._suspects.attached(partition)
         self._progress.set()
-        self._listener.notify(0)
+        self.listener.notify()
 
     def left(self, partition: QueuePartition, offsets: Collection[int]) -> None:
         self._suspects.left(partition, offsets)
@@ -369,24 +373,24 @@ class QueueSource:
         self._suspects.lost(partition)
         self._progress.set()
         if not self._acked_first:  # cancelling an at-most-once handler would lose its message
-            self._listener.revoked(partition, partition.open)
+            self.listener.revoked(partition, partition.open)
 
-    def cancelled(self, messages: list[QueueMessage]) -> None:
-        self._listener.cancelled(messages)
-        self._listener.notify()
+    def cancelled(self, messages: list[WorkerMessage]) -> None:
+        self.listener.cancelled(messages)
+        self.listener.notify()
 
     def lapsed(self) -> None:
         if self._prefetch is not None and not self._closing:
-            self._prefetch.fit_link(self._listener.running, self._ahead_bytes())
+            self._prefetch.fit_link(self.listener.running, self._ahead_bytes())
 
-    def survives(self, message: QueueMessage) -> bool:
+    def survives(self, message: WorkerMessage) -> bool:
         survivors = self._survivors if isinstance(self._survivors, str) else self._survivors[message.topic]
         return survivors == "all" or (survivors == "unordered" and isinstance(message.lane, int))
 
     def fail(self, error: CorgiError) -> None:
         if self.error is None and not (self._follows and error.code == "unknown-topic"):
             self.error = error
-            self._listener.notify()
+            self.listener.notify()
 
     # Internals
 
@@ -403,7 +407,7 @@ class QueueSource:
         self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
         return self.partitions[-1]
 
-    def _start_next(self, partition: QueuePartition, limit: int, *, followers: bool) -> list[QueueMessage]:
+    def _start_next(self, partition: QueuePartition, limit: int, *, followers: bool) -> list[WorkerMessage]:
         """Take messages for a batch. One that has failed before, or is a suspect, comes without its followers."""
         head = partition.ready[0]
         if head.attempt == 1 and not head._suspect and not self._exclusive:
@@ -418,9 +422,9 @@ class QueueSource:
         partition.put_back(head)
         return []
 
-    def _offer(self, message: QueueMessage) -> None:
+    def _offer(self, message: WorkerMessage) -> None:
         self.reached_head(message.held, [message])
-        self._listener.notify()
+        self.listener.notify()
 
     def _ahead_bytes(self) -> float:
         return self._shell.core.routing.downlink.ahead_bytes(self._shell.loop.time())
@@ -435,7 +439,7 @@ class QueueSource:
             for partition in filter(attrgetter("run_starts"), self.partitions):
                 self._prefetch.started(partition, partition.run_starts)
                 partition.run_starts = 0
-            listener = self._listener
+            listener = self.listener
             self._prefetch.check(
                 idle=listener.idle,
                 running=listener.running,
@@ -445,27 +449,27 @@ class QueueSource:
             if self._prefetch.active:
                 self._check_soon()
 
-    async def _reject(self, message: Any, reason: str) -> bool:
+    async def _reject(self, message: WorkerMessage, reason: str) -> bool:
         stored = await self._rejections.reject(message, reason)
-        self._listener.notify()
+        self.listener.notify()
         return stored
 
-    async def _commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
+    async def _commit(self, message: WorkerMessage, results: Sequence[Result], dead_reason: str | None) -> bool:
         """Store an acknowledgement, retrying while the lease lasts. Return whether it was stored under that lease."""
         return bool(await self._while_leased(message, partial(message.held.commit, message, results, dead_reason)))
 
-    async def _commit_in_two_phases(self, message: Delivered[Any], results: Sequence[Result]) -> None:
+    async def _commit_in_two_phases(self, message: WorkerMessage, results: Sequence[Result]) -> None:
         """Store the results and settle the job. The acknowledgement after that frees its key at the leader."""
         work = message.held.work
         spec = work.spec
         acknowledgement = Acknowledgement(spec.group, spec.topic, spec.partition, Offset(message.offset), work.resets)
         await self._while_leased(message, partial(self._transactions.commit, acknowledgement, spec.home, results))
         self.ack(message)
-        self._listener.notify()
+        self.listener.notify()
 
-    async def _while_leased[T](self, message: Delivered[Any], store: Callable[[], Awaitable[T]]) -> T | None:
+    async def _while_leased[T](self, message: WorkerMessage, store: Callable[[], Awaitable[T]]) -> T | None:
         """Repeat a write until it succeeds. Return None if the message's lease ends first."""
-        partition: QueuePartition = message.held
+        partition = message.held
         while partition.has(message):
             try:
                 return await store()
@@ -494,3 +498,7 @@ class QueueSource:
         except TimeoutError:
             return False
         return True
+
+
+def _postpone(message: WorkerMessage, postponed: Postponed) -> None:
+    message.held.postpone(message, postponed)

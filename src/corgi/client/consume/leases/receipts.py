@@ -21,7 +21,7 @@ from corgi.base.jobs.retry_tracebacks import group_tracebacks
 from corgi.base.jobs.settlements import Cause, Mode
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
 from corgi.client.arguments import NAME_MAX, Duration, seconds
-from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.result_batches import pack
 from corgi.client.consume.result_records import result_record, result_routes
 from corgi.client.consume.retry_policy import (
@@ -113,7 +113,7 @@ _decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
 _decode_fields = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-def receipt_of(message: Delivered[Any], attempts: int, resets: int) -> Receipt:
+def receipt_of(message: QueueMessage[Any], attempts: int, resets: int) -> Receipt:
     """Return the receipt of a message that a worker of this process has received."""
     work = message.held.work
     spec = work.spec

@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.leases.held_messages import QueueMessage
-from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
+from corgi.client.consume.leases.queue_partition import QueuePartition, WorkerMessage, is_passing
 from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.tasks import start_task
@@ -23,12 +22,12 @@ class Rejections:
         self._unsent: dict[QueuePartition, _Batch] = {}
         self._senders: dict[QueuePartition, asyncio.Task[None]] = {}
 
-    async def reject(self, message: QueueMessage, reason: str) -> bool:
+    async def reject(self, message: WorkerMessage, reason: str) -> bool:
         """Dead-letter and settle a message. Raises CorgiError if that may succeed later.
 
         Returns False if the leader cannot do it, as when it no longer stores the message.
         """
-        partition: QueuePartition = message.held
+        partition = message.held
         work = partition.work
         is_first_doubt = partition.begin_rejection(message.offset)  # also for a letter that the caller writes instead
         number, term = work.number, work.term

@@ -20,13 +20,11 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Container
 from functools import partial
-from typing import cast
 
 from corgi.base.ids import Offset
 from corgi.base.jobs.job_results import token_of
 from corgi.client.consume.delivered import location
-from corgi.client.consume.leases.held_messages import QueueMessage
-from corgi.client.consume.leases.queue_partition import QueuePartition
+from corgi.client.consume.leases.queue_partition import QueuePartition, WorkerMessage
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.isolation import Deadlines
 from corgi.client.core.queue_workers import QueueWorkers
@@ -51,18 +49,18 @@ class Suspects:
         loop: asyncio.AbstractEventLoop,
         workers: QueueWorkers,
         policy_of: Callable[[str], RetryPolicy],
-        offer: Callable[[QueueMessage], None],
+        offer: Callable[[WorkerMessage], None],
     ) -> None:
         self._loop = loop
         self._workers = workers
         self._policy_of = policy_of
         self._offer = offer
-        self._admitted: dict[int, QueueMessage] = {}  # by id()
-        self._waiting: dict[int, QueueMessage] = {}
+        self._admitted: dict[int, WorkerMessage] = {}  # by id()
+        self._waiting: dict[int, WorkerMessage] = {}
         self._unconfirmed: dict[int, Confirmed] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def admit(self, message: QueueMessage) -> bool:
+    def admit(self, message: WorkerMessage) -> bool:
         """Return whether a suspect may be taken now."""
         key, now = id(message), self._loop.time()
         if key in self._admitted:  # it has waited for the running jobs
@@ -83,7 +81,7 @@ class Suspects:
         self._loop.call_later(DRAIN_CHECK_S, self._await_drain, message, now + _isolation_s(message))
         return False
 
-    def lets_pass(self, message: QueueMessage) -> bool:
+    def lets_pass(self, message: WorkerMessage) -> bool:
         """Return whether a message that is not a suspect may be taken now."""
         retry, token = partial(self._retry, message), token_of(message.headers)
         if self._workers.isolation.lets_pass(id(message), retry, self._loop.time(), token):
@@ -91,7 +89,7 @@ class Suspects:
         self._wait(message)
         return False
 
-    def start(self, message: QueueMessage, then: Confirmed) -> None:
+    def start(self, message: WorkerMessage, then: Confirmed) -> None:
         """Report an admitted suspect to the leader. ``then`` receives whether it may start."""
         if id(message) in self._admitted and message.held.has(message):
             self._unconfirmed[id(message)] = then
@@ -127,12 +125,12 @@ class Suspects:
         if self._admitted:
             self.left(partition, {one.offset for one in self._admitted.values()}.difference(partition.held()))
 
-    def _wait(self, message: QueueMessage) -> None:
+    def _wait(self, message: WorkerMessage) -> None:
         self._waiting[id(message)] = message
         if self._timer is None:
             self._timer = self._loop.call_later(WAIT_S, self._return_waiting)
 
-    def _await_drain(self, message: QueueMessage, until: float) -> None:
+    def _await_drain(self, message: WorkerMessage, until: float) -> None:
         if id(message) not in self._admitted:
             return
         if self._workers.isolation.is_drained() or self._loop.time() >= until:
@@ -140,10 +138,10 @@ class Suspects:
         else:
             self._loop.call_later(DRAIN_CHECK_S, self._await_drain, message, until)
 
-    def _is_last_attempt(self, message: QueueMessage) -> bool:
+    def _is_last_attempt(self, message: WorkerMessage) -> bool:
         return not self._policy_of(message.topic).allows(message.attempt + 1)
 
-    def _deadlines(self, message: QueueMessage) -> Deadlines:
+    def _deadlines(self, message: WorkerMessage) -> Deadlines:
         """Return the end of the isolation of a suspect that starts now."""
         now = self._loop.time()
         until = now + _isolation_s(message)
@@ -151,7 +149,7 @@ class Suspects:
         is_at_risk = has_history and self._is_last_attempt(message)
         return Deadlines(until, now + LAST_ISOLATION_S if is_at_risk else until)
 
-    def _retry(self, message: QueueMessage) -> None:
+    def _retry(self, message: WorkerMessage) -> None:
         self._waiting.pop(id(message), None)
         if message.held.has(message):
             self._offer(message)
@@ -159,7 +157,7 @@ class Suspects:
     def _return_waiting(self) -> None:
         """Return the jobs that could not start. That uses no attempt."""
         self._timer = None
-        by_partition: defaultdict[QueuePartition, list[QueueMessage]] = defaultdict(list)
+        by_partition: defaultdict[QueuePartition, list[WorkerMessage]] = defaultdict(list)
         for message in self._stop_waiting():
             by_partition[message.held].append(message)
         for partition, messages in by_partition.items():
@@ -169,15 +167,15 @@ class Suspects:
             )  # fmt: skip
             partition.release_unstarted(messages)
 
-    def _stop_waiting(self) -> list[QueueMessage]:
+    def _stop_waiting(self) -> list[WorkerMessage]:
         """Remove the waiting jobs from the isolation, and return those that are still leased."""
         waiting, self._waiting = self._waiting, {}
         for key in waiting:
             self._workers.isolation.stop_waiting(key)
         return [message for message in waiting.values() if message.held.has(message)]
 
-    def _report(self, message: QueueMessage) -> None:
-        partition = cast("QueuePartition", message.held)
+    def _report(self, message: WorkerMessage) -> None:
+        partition = message.held
         number = partition.work.number
 
         def answered(confirmed: bool) -> None:
@@ -189,10 +187,10 @@ class Suspects:
         self._workers.begun(partition.work, Offset(message.offset), answered)
 
 
-def is_isolated(suspect: QueueMessage) -> bool:
+def is_isolated(suspect: WorkerMessage) -> bool:
     """Return whether a suspect excludes all other jobs, and the leader charges it an attempt for a crash."""
     return suspect.crashes.times >= ALONE_FROM_CRASHES
 
 
-def _isolation_s(message: QueueMessage) -> float:
+def _isolation_s(message: WorkerMessage) -> float:
     return min(max(ISOLATION_FACTOR * message.crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)

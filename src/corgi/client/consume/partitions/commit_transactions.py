@@ -12,7 +12,7 @@ import asyncio
 
 from corgi.base.errors import CorgiError
 from corgi.base.support.backoff import Backoff
-from corgi.client.consume.delivered import InFlightCommit
+from corgi.client.consume.partitions.units import InFlightCommit
 from corgi.client.publish.transactions import Identity, OwnProducers, TwoPhases
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell

@@ -7,7 +7,7 @@ for a partition are packed into batches up to their topic's size limit.
 from corgi.base.ids import Offset
 from corgi.base.jobs.trace_records import HANDLED_RANGES_MAX, CommitDetail
 from corgi.base.limits import KIB
-from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit
+from corgi.client.consume.partitions.units import AssignedUnit, Checkpoint, Finished, InFlightCommit
 from corgi.client.consume.result_batches import ResultBatches, size_of
 from corgi.client.core.unit_notes import NO_NOTES, encode_notes, notes_of
 from corgi.client.publish.transactions import PartitionKey

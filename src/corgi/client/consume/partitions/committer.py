@@ -16,10 +16,10 @@ from typing import Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.support.backoff import Backoff
-from corgi.client.consume.delivered import AssignedUnit, InFlightCommit, UnitState
 from corgi.client.consume.failure_reports import report_commit
 from corgi.client.consume.partitions.commit_transactions import CommitTransactions
 from corgi.client.consume.partitions.commits import prepare
+from corgi.client.consume.partitions.units import AssignedUnit, InFlightCommit, UnitState
 from corgi.client.core.links import Answer
 from corgi.client.tasks import start_task
 from corgi.client.transport.shell import Shell

@@ -5,11 +5,10 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Any
 
-from corgi.client.consume.delivered import AssignedUnit, Delivered, is_held
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.partitions.units import AssignedUnit, UnitMessage, is_held
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.consume.source import Leases
 from corgi.client.core.isolation import Deadlines
@@ -32,7 +31,7 @@ class CrashSuspects:
         self._running: set[Suspect] = set()
         self._leaving: set[asyncio.Task[None]] = set()
 
-    async def start(self, message: Delivered[Any]) -> bool:
+    async def start(self, message: UnitMessage) -> bool:
         """Wait until a suspect may run, and its mark is committed. Return whether it is still held."""
         unit, offset = suspect = message.held, message.offset
         if suspect not in self._running:  # otherwise an earlier call was cancelled
@@ -90,17 +89,17 @@ class CrashSuspects:
             self._isolation.leave(suspect, self._loop.time())
 
 
-def has_crashed(message: Delivered[Any]) -> bool:
+def has_crashed(message: UnitMessage) -> bool:
     """Return whether a message was running when its worker died."""
     return message.offset in message.held.counts.crashed
 
 
-def is_exhausted(message: Delivered[Any], failures: FailureHandler) -> bool:
+def is_exhausted(message: UnitMessage, failures: FailureHandler) -> bool:
     """Return whether a crash has used a message's last attempt."""
     return message.offset in message.held.counts.charged and not failures.policy.allows(message.attempt)
 
 
-def give_up(message: Delivered[Any], failures: FailureHandler, leases: Leases) -> None:
+def give_up(message: UnitMessage, failures: FailureHandler, leases: Leases) -> None:
     """Dead-letter an exhausted message without running it."""
     message.attempt -= 1
     failures.fail(leases, message, Rejected("its worker died while it was running"))

@@ -16,15 +16,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.base.support.backoff import Backoff
-from corgi.client.consume.delivered import (
-    AssignedUnit,
-    Delivered,
-    Finished,
-    InFlightCommit,
-    Result,
-    UnitSettler,
-    UnitState,
-)
 from corgi.client.consume.loop_watcher import watch_loop
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.committer import Committer
@@ -33,6 +24,15 @@ from corgi.client.consume.partitions.idle_warnings import warn_while_idle
 from corgi.client.consume.partitions.pending_results import until_stored
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.partitions.streams import Streams
+from corgi.client.consume.partitions.units import (
+    AssignedUnit,
+    Finished,
+    InFlightCommit,
+    UnitMessage,
+    UnitSettler,
+    UnitState,
+)
+from corgi.client.consume.result_batches import Result
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.membership import Membership
 from corgi.client.core.subscriber import Start
@@ -154,7 +154,7 @@ class GroupMember:
 
     # Taking
 
-    def take(self, *, fair: bool = False) -> list[Delivered[Any]] | None:
+    def take(self, *, fair: bool = False) -> list[UnitMessage] | None:
         """Return the messages of one batch. See ``Streams.take``."""
         if self.options.member.slices > 1 and self._positions_timer is None:
             after_s = max(POSITIONS_S, self.options.commit_interval_s)
@@ -191,33 +191,33 @@ class GroupMember:
             if unit.state is not UnitState.STARTING:
                 self.committer.touch(unit, now=True)
 
-    def commit_first(self, messages: Sequence[Delivered[Any]]) -> None:
+    def commit_first(self, messages: Sequence[UnitMessage]) -> None:
         """Commit the offsets of at-most-once messages. ``MemberListener.stored`` then receives them."""
         touched: dict[AssignedUnit, None] = {}
         for message in messages:
-            unit: AssignedUnit = message.held
+            unit = message.held
             unit.progress.done(message.offset)
             unit.handed.append(message)
             touched[unit] = None
         for unit in touched:
             self.committer.touch(unit, now=True)
 
-    def commit(self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None) -> None:
+    def commit(self, message: UnitMessage, results: Sequence[Result], failure: FailedAttempt | None) -> None:
         """Acknowledge a message with the next commit of its unit, atomically with its results."""
-        unit: AssignedUnit = message.held
+        unit = message.held
         unit.finished.append(Finished(message.offset, tuple(results), failure))
         unit.has_copies |= failure is not None and bool(results)
         self.committer.touch(unit, now=True)
 
-    def count_failure(self, message: Delivered[Any], delay_s: float) -> None:
+    def count_failure(self, message: UnitMessage, delay_s: float) -> None:
         """Store with the next commit that a message's attempt has failed, and when its next one is due."""
-        unit: AssignedUnit = message.held
+        unit = message.held
         unit.counts.fail(message.offset, message.attempt, ceil(self._shell.wall() + delay_s))
         self.committer.touch(unit)
 
-    def backoff_left_s(self, message: Delivered[Any], policy: RetryPolicy) -> float:
+    def backoff_left_s(self, message: UnitMessage, policy: RetryPolicy) -> float:
         """Return for how long a message that an earlier owner has failed must still wait, within this one's policy."""
-        unit: AssignedUnit = message.held
+        unit = message.held
         return min(unit.counts.of(message.offset).due_s - self._shell.wall(), policy.backoff_max_s)
 
     async def commit_now(self, unit: AssignedUnit) -> None:
@@ -236,7 +236,7 @@ class GroupMember:
     async def _until_stored(self, topic: TopicId, key: bytes) -> None:
         await until_stored(self.units.values(), self._progressed, topic, key)
 
-    def uncommit_unstarted(self, messages: Iterable[Delivered[Any]]) -> None:
+    def uncommit_unstarted(self, messages: Iterable[UnitMessage]) -> None:
         """At most once, take back the commits of unstarted messages, so that the next owner receives them."""
         offsets: dict[AssignedUnit, list[int]] = {}
         for message in messages:

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from itertools import chain, takewhile
 
-from corgi.client.consume.delivered import AssignedUnit
 from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.partitions.units import AssignedUnit
 
 FOLLOWERS_MIN = 500  # fewer stay in memory; with the heads, that is below a checkpoint's limit of ranges
 FAILING_S = 2.0  # a key is parked only if its head has to wait for this long, since its followers must be read again

@@ -1,29 +1,39 @@
-"""The runner's source for plain topics: the partitions that a consumer group assigns to this member.
+"""The source of messages for plain topics: the partitions that a consumer group assigns to this member.
 
-Assigned units take turns message by message, so the backlog of one topic or partition does not delay the others.
+Under the runner, assigned units take turns message by message, so the backlog of one does not delay the others.
+An iterator has the order ``"log"``: it receives each stored batch as a whole, and nothing is read ahead.
 
 Invariant: a lane (a key or a partition, as ``order`` says) has one started message or batch at a time, in offset order.
-A failed message keeps its lane until it is acknowledged or moved to another topic.
+A failed message keeps its lane until it is acknowledged or moved to another topic. In log order, only a failed message
+has a lane; see ``retried_keys``.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import islice, takewhile
 from math import inf
-from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.client.consume.dead_letters import restore_retry
-from corgi.client.consume.delivered import AssignedUnit, Delivered, InFlightCommit, Result, UnitState, is_held
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions import streams
 from corgi.client.consume.partitions.crash_suspects import CrashSuspects, give_up, has_crashed, is_exhausted
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.partitions.parking import FAILING_S, park_failing_keys
-from corgi.client.consume.source import SourceListener, SourceStatistics, Supply, runs_alone
+from corgi.client.consume.partitions.retried_keys import hold_key, queue_behind_retry, release_key
+from corgi.client.consume.partitions.units import (
+    AssignedUnit,
+    InFlightCommit,
+    UnitMessage,
+    UnitSettler,
+    UnitState,
+    is_held,
+)
+from corgi.client.consume.result_batches import Result
+from corgi.client.consume.source import NoListener, SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
 
@@ -44,44 +54,83 @@ class PartitionSource:
         options: ConsumeOptions,
         order: str,
         failures: FailureHandler,
-        listener: SourceListener,
         batch: int = 1,
+        settler: UnitSettler | None = None,
     ) -> None:
         self._shell = shell
         self._failures = failures
-        self._listener = listener
+        self.listener: SourceListener = NoListener()
         self._ready_low = max(READY_LOW, batch)
         self._by_key = order == "key"
         self._by_partition = order == "partition"
+        self._in_log_order = order == "log"
         self._at_most_once = options.semantics == "at_most_once"
         self._rotation: deque[AssignedUnit] = deque()  # the units that have ready messages
         self._retries: dict[AssignedUnit, dict[int, asyncio.TimerHandle]] = {}  # then by offset
+        self._to_rewind: set[AssignedUnit] = set()  # in log order, once none of their messages is running
         self._uncommitted = 0  # at most once: messages that wait for their offsets to be committed
         self._may_have_more = True
         self._acks_until_recheck = 0  # 0 unless reading has stopped at the limit of unsettled messages
         self._closing = False
-        self._member = GroupMember(shell, options, self, None)
-        self._suspects = CrashSuspects(shell, self._member)
+        self.member = GroupMember(shell, options, self, settler)
+        self.suspects = CrashSuspects(shell, self.member)
 
     def follow(self, routes: Sequence[TopicRoute]) -> None:
-        self._member.follow({route.name: route.topic for route in routes})
+        self.member.follow({route.name: route.topic for route in routes})
 
-    def commit_positions(self) -> None:
-        self._member.commit_positions()
+    # In log order
+
+    @property
+    def next_unit(self) -> AssignedUnit | None:
+        """The unit whose ready messages come next, if any has some."""
+        return self._rotation[0] if self._rotation else None
+
+    def read(self) -> bool:
+        """Decode a batch. Return False if too many messages are unsettled for that. Raises "corrupt-batch"."""
+        self._read_until_ready()
+        return not self._acks_until_recheck
+
+    def start_first(self, unit: AssignedUnit) -> UnitMessage | None:
+        """Start the first ready message of ``next_unit``. Return None if it was settled, or has to wait."""
+        message = unit.ready.popleft()
+        if not unit.ready:
+            self._rotation.popleft()
+            unit.full = False
+        if self._at_most_once:  # nothing waits for its settlement
+            return message
+        if message.offset not in unit.progress.open:
+            return None
+        is_queued = unit.head_offsets and queue_behind_retry(unit, message)
+        if is_queued or (message.attempt > 1 and self._is_held_back(message)):
+            self.suspects.end(unit, message.offset)
+            return None
+        unit.running += 1
+        return message
+
+    def continue_if_idle(self, unit: AssignedUnit) -> None:
+        """Hand over or rewind a unit that waits for its running messages, if none is left."""
+        if not unit.running:
+            if unit.state is UnitState.DRAINING:
+                self.member.finished(unit)
+            elif unit in self._to_rewind:
+                self.member.rewind(unit)
 
     # Source
 
     @property
     def error(self) -> CorgiError | None:
-        return self._member.error
+        return self.member.error
 
-    def take(self) -> Delivered[Any] | None:
+    def starts(self, until: float) -> Iterator[tuple[UnitMessage]]:
+        return zip(iter(self.take, None))
+
+    def take(self) -> UnitMessage | None:
         rotation = self._rotation
         if self._may_have_more or (self._acks_until_recheck and not rotation):
             self._read()
         return self._start_next() if rotation else None
 
-    def _start_next(self) -> Delivered[Any]:
+    def _start_next(self) -> UnitMessage:
         rotation = self._rotation
         unit = rotation[0]
         ready = unit.ready
@@ -109,11 +158,11 @@ class PartitionSource:
             return Supply(count)
         heads = [head for unit in rotation if unit.lanes.waiting for head in unit.ready]
         following = sum([len(self._followers(head)) for head in heads])
-        has_every_lane = self._by_partition and all(unit.lanes for unit in self._member.units.values())
+        has_every_lane = self._by_partition and all(unit.lanes for unit in self.member.units.values())
         return Supply(count, following, has_every_lane)
 
-    def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
-        batch: list[Delivered[Any]] = []
+    def take_batch(self, limit: int, *, followers: bool) -> list[UnitMessage]:
+        batch: list[UnitMessage] = []
         while self._rotation and len(batch) < limit:
             head = self._rotation[0].ready[0]
             alone = runs_alone(head, self._failures.policy) or has_crashed(head)
@@ -131,64 +180,63 @@ class PartitionSource:
                 batch += taken
         return batch
 
-    def lane_of(self, message: Delivered[Any]) -> Hashable:
+    def lane_of(self, message: UnitMessage) -> Hashable:
         lane = self._lane(message)
         return message.held, message.offset if lane is None else lane
 
-    def ack_batch(self, messages: Sequence[Delivered[Any]]) -> None:
+    def ack_batch(self, messages: Sequence[UnitMessage]) -> None:
         for message in messages:
             self.ack(message)
 
-    def put_back(self, message: Delivered[Any]) -> None:
-        unit: AssignedUnit = message.held
-        self._suspects.end(unit, message.offset)
+    def put_back(self, message: UnitMessage) -> None:
+        unit = message.held
+        self.suspects.end(unit, message.offset)
         if message.offset in unit.batched:
             unit.batched.remove(message.offset)
         else:
             self._make_next(message)
         self._stopped_running(unit)
 
-    def holds(self, message: Delivered[Any]) -> bool:
+    def holds(self, message: UnitMessage) -> bool:
         return is_held(message)
 
-    async def start(self, message: Delivered[Any]) -> bool:
-        return self._at_most_once or await self._suspects.start(message)
+    async def start(self, message: UnitMessage) -> bool:
+        return self._at_most_once or await self.suspects.start(message)
 
     def drain(self) -> None:
         """Do nothing: a partition is handed over as a whole."""
 
-    async def ack_first(self, message: Delivered[Any]) -> bool:
+    async def ack_first(self, message: UnitMessage) -> bool:
         """Return True: a message becomes ready only after its offset is committed."""
         return True
 
-    def ack(self, message: Delivered[Any]) -> None:
-        unit: AssignedUnit = message.held
+    def ack(self, message: UnitMessage) -> None:
+        unit = message.held
         if not self._at_most_once:
             unit.progress.open.pop(message.offset, None)
-            self._member.committer.touch(unit)
+            self.member.committer.touch(unit)
         self._leave_lane(message, unit)
 
-    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
-        unit: AssignedUnit = message.held
-        self._suspects.end(unit, message.offset)
-        self._member.count_failure(message, delay_s)
-        if delay_s * message.attempt >= FAILING_S:
-            self._note_failing(message)
+    def requeue(self, message: UnitMessage, delay_s: float, reason: str) -> None:
+        unit = message.held
+        self.suspects.end(unit, message.offset)
+        self.member.count_failure(message, delay_s)
+        is_failing = delay_s * message.attempt >= FAILING_S
         message.attempt += 1
-        self._schedule(message, delay_s)
+        self._retry(message, delay_s, is_failing=is_failing)
         self._stopped_running(unit)
 
     async def commit(
-        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+        self, message: UnitMessage, results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
         if is_held(message):
-            self._member.commit(message, results, failure)
+            self.member.commit(message, results, failure)
             self._leave_lane(message, message.held)
-            if failure is not None:  # the caller is not a worker, which would take the next message itself
-                self._listener.notify()
+            if failure is not None:  # otherwise an attempt ends, which starts the next
+                self.listener.notify()
 
     def statistics(self) -> SourceStatistics:
-        member, committer = self._member, self._member.committer
+        member, committer = self.member, self.member.committer
         return SourceStatistics(member.handovers, member.lost_units, committer.commits, committer.two_phase)
 
     async def close(self) -> None:
@@ -196,16 +244,16 @@ class PartitionSource:
         try:
             await self._failures.close()  # first, because messages in the lanes can wait for a dead letter
         finally:
-            for unit in list(self._member.units.values()):
-                self._suspects.end_all(unit)
+            for unit in list(self.member.units.values()):
+                self.suspects.end_all(unit)
                 self.drained(unit)
-            await self._member.close()
+            await self.member.close()
 
     # MemberListener
 
     def notify(self) -> None:
         self._may_have_more = True
-        self._listener.notify()
+        self.listener.notify()
 
     def drained(self, unit: AssignedUnit) -> None:
         """Drop the unit's unstarted messages. At most once, their committed offsets are taken back."""
@@ -213,6 +261,9 @@ class PartitionSource:
             self._rotation.remove(unit)
         unstarted = [*unit.ready, *unit.lanes.take_waiting(), *unit.handed]
         unit.ready.clear()
+        self._to_rewind.discard(unit)
+        if self._in_log_order:  # an iterator's application may never settle them
+            self.suspects.end_all(unit)
         for timer in self._retries.pop(unit, {}).values():
             timer.cancel()
         unit.full = False
@@ -220,23 +271,23 @@ class PartitionSource:
         if self._at_most_once:
             self._uncommitted -= len(unit.handed)
             unit.handed = []
-            self._member.uncommit_unstarted(unstarted)
+            self.member.uncommit_unstarted(unstarted)
 
     def dropped(self, unit: AssignedUnit) -> None:
-        self._suspects.end_all(unit)
+        self.suspects.end_all(unit)
         self.drained(unit)
         self._failures.refresh_topics()
-        self._listener.revoked(unit)
+        self.listener.revoked(unit)
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
         if commit.handed:
             self._uncommitted -= len(commit.handed)
             if self._closing or self.error is not None or not unit.may_begin():
-                self._member.uncommit_unstarted(commit.handed)
+                self.member.uncommit_unstarted(commit.handed)
             else:
                 self._admit(commit.handed)
         if unit.failing:
-            park_failing_keys(self._member, (unit,), at_limit=False)
+            park_failing_keys(self.member, (unit,), at_limit=False)
         self.notify()
 
     def copy_refused(self) -> None:
@@ -245,13 +296,15 @@ class PartitionSource:
     # Reading
 
     def _read(self) -> None:
+        try:
+            self._read_until_ready()
+        except CorgiError as error:
+            self.member.fail(error)
+
+    def _read_until_ready(self) -> None:
         """Decode one more batch, and further ones as long as no message is ready."""
         while True:
-            try:
-                messages = self._member.take(fair=True) if self._uncommitted < streams.OPEN_MAX else []
-            except CorgiError as error:
-                self._member.fail(error)
-                return
+            messages = self.member.take(fair=not self._in_log_order) if self._uncommitted < streams.OPEN_MAX else []
             self._acks_until_recheck = RECHECK_ACKS if messages is None else 0
             if not messages and self._retries and self._park_all(at_limit=messages is None):
                 continue
@@ -259,18 +312,18 @@ class PartitionSource:
                 self._may_have_more = False
                 return
             self._may_have_more = True
-            if messages[0].topic in self._member.options.optional:
+            if messages[0].topic in self.member.options.optional:
                 messages = [message for message in messages if self._is_due(message)]
             if self._at_most_once:
                 self._uncommitted += len(messages)
-                self._member.commit_first(messages)
+                self.member.commit_first(messages)
             else:
                 self._admit(messages)
             if self._rotation:
-                self._listener.notify()
+                self.listener.notify()
                 return
 
-    def _is_due(self, message: Delivered[Any]) -> bool:
+    def _is_due(self, message: UnitMessage) -> bool:
         """Return whether a record of the retry topic is due, and schedule it if it is not."""
         wait_s = restore_retry(message, self._shell.wall())
         if wait_s > 0:
@@ -278,53 +331,56 @@ class PartitionSource:
         return wait_s <= 0
 
     def _park_all(self, *, at_limit: bool) -> bool:
-        return park_failing_keys(self._member, self._member.units.values(), at_limit=at_limit)
+        return park_failing_keys(self.member, self.member.units.values(), at_limit=at_limit)
 
-    def _note_failing(self, message: Delivered[Any]) -> None:
-        if self._by_key:
-            message.held.failing[message.offset] = message
+    def _retry(self, message: UnitMessage, delay_s: float, *, is_failing: bool) -> None:
+        """Start a message again after a delay, ahead of its lane. The key of one that ``is_failing`` may be parked."""
+        unit = message.held
+        if self._by_key and is_failing:
+            unit.failing[message.offset] = message
+        if not self._in_log_order or hold_key(unit, message):
+            self._schedule(message, delay_s)
 
-    def _is_held_back(self, message: Delivered[Any]) -> bool:
+    def _is_held_back(self, message: UnitMessage) -> bool:
         """Continue an earlier owner's attempts of a message that has its lane. Return False if it may start now."""
-        unit: AssignedUnit = message.held
+        unit = message.held
         if is_exhausted(message, self._failures):
             unit.running += 1
             give_up(message, self._failures, self)
             return True
-        wait_s = self._member.backoff_left_s(message, self._failures.policy)
-        self._note_failing(message)
+        if self._in_log_order and (message.offset >= unit.counts.restored_end or message.offset in unit.failing):
+            return False  # its backoff has passed in this consumer
+        wait_s = self.member.backoff_left_s(message, self._failures.policy)
         if wait_s > 0:
-            self._schedule(message, wait_s)
+            self._retry(message, wait_s, is_failing=True)
+        elif self._by_key:
+            unit.failing[message.offset] = message
         return wait_s > 0
 
-    def _admit(self, messages: Sequence[Delivered[Any]]) -> None:
-        count = 0
+    def _admit(self, messages: Sequence[UnitMessage]) -> None:
         for message in messages:
-            unit: AssignedUnit = message.held
+            unit = message.held
             lane = message.key if self._by_key else 0 if self._by_partition else None
             if lane is None or unit.lanes.enter(lane, message):
-                if message.attempt > 1 and self._is_held_back(message):
+                if message.attempt > 1 and not self._in_log_order and self._is_held_back(message):
                     continue
                 ready = unit.ready
                 if not ready:
                     self._rotation.append(unit)
                 ready.append(message)
                 unit.full = len(ready) >= self._ready_low
-                count += 1
-        self._listener.notify(count)
+        self.listener.notify()
 
-    def _leave_lane(self, message: Delivered[Any], unit: AssignedUnit) -> None:
+    def _leave_lane(self, message: UnitMessage, unit: AssignedUnit) -> None:
         if message._suspect:
-            self._suspects.end(unit, message.offset)
+            self.suspects.end(unit, message.offset)
         if message.offset in unit.failing:
-            del unit.failing[message.offset]
-            if unit.parked.has_dropped(message.offset):
-                self._member.rewind(unit)
+            self._end_failing(message, unit)
         unit.running -= 1
-        if unit.state is not UnitState.ACTIVE:
-            if unit.state is UnitState.DRAINING and not unit.running:
-                self._member.finished(unit)
-            return
+        if unit.state is not UnitState.ACTIVE or self._to_rewind:
+            self.continue_if_idle(unit)
+            if not unit.may_begin():
+                return
         if self._acks_until_recheck:
             self._acks_until_recheck -= 1
             self._may_have_more |= not self._acks_until_recheck
@@ -337,36 +393,53 @@ class PartitionSource:
                 self._rotation.append(unit)
             unit.ready.append(following)
 
-    def _lane(self, message: Delivered[Any]) -> Hashable | None:
+    def _end_failing(self, message: UnitMessage, unit: AssignedUnit) -> None:
+        """Let the followers of a failed message start, or read them again if they were dropped.
+
+        A rewind stops delivery, and an iterator's application may want more messages before it settles those it has.
+        """
+        del unit.failing[message.offset]
+        has_dropped = unit.parked.has_dropped(message.offset)
+        if not self._in_log_order:
+            if has_dropped:
+                self.member.rewind(unit)
+        elif has_dropped and message.key is not None:  # its key stays held back until the rewind
+            self._to_rewind.add(unit)
+        else:
+            for follower in reversed(release_key(unit, message)):
+                self._make_next(follower)
+
+    def _lane(self, message: UnitMessage) -> Hashable | None:
         """Return what orders the message within its unit, if anything. The paths of single messages inline this."""
         return message.key if self._by_key else 0 if self._by_partition else None
 
-    def _followers(self, head: Delivered[Any]) -> Sequence[Delivered[Any]]:
-        unit: AssignedUnit = head.held
+    def _followers(self, head: UnitMessage) -> Sequence[UnitMessage]:
+        unit = head.held
         return unit.lanes.queued(self._lane(head))
 
     def _stopped_running(self, unit: AssignedUnit) -> None:
         unit.running -= 1
-        if unit.state is UnitState.DRAINING:
-            self._member.finished(unit)
+        self.continue_if_idle(unit)
 
-    def _schedule(self, message: Delivered[Any], delay_s: float) -> None:
+    def _schedule(self, message: UnitMessage, delay_s: float) -> None:
         if message.held.may_begin():
-            timer = self._shell.loop.call_later(delay_s, self._resume, message)
-            self._retries.setdefault(message.held, {})[message.offset] = timer
+            timers = self._retries.setdefault(message.held, {})
+            if message.offset in timers:  # an iterator has delivered it again after a seek
+                timers[message.offset].cancel()
+            timers[message.offset] = self._shell.loop.call_later(delay_s, self._resume, message)
 
-    def _resume(self, message: Delivered[Any]) -> None:
+    def _resume(self, message: UnitMessage) -> None:
         timers = self._retries[message.held]
         del timers[message.offset]
         if not timers:
             del self._retries[message.held]
         self._make_next(message)
 
-    def _make_next(self, message: Delivered[Any]) -> None:
+    def _make_next(self, message: UnitMessage) -> None:
         """Make a message that has its lane the next one of its unit."""
-        unit: AssignedUnit = message.held
+        unit = message.held
         if unit.may_begin() and is_held(message):
             if not unit.ready:
                 self._rotation.append(unit)
             unit.ready.appendleft(message)
-            self._listener.notify()
+            self.listener.notify()

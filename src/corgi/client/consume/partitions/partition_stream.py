@@ -2,14 +2,13 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import retried_for
 from corgi.base.records import read_batch
 from corgi.base.topics.filters import stored_filter
-from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
+from corgi.client.consume.partitions.units import AssignedUnit, UnitMessage, UnitState
 from corgi.client.core.progress import Progress
 from corgi.client.core.slices import KeyedSlices
 from corgi.client.core.subscriber import Start, Subscription
@@ -80,7 +79,7 @@ class PartitionStream:
             self._shell.core.consumer.unsubscribe(self.subscription)
             self.subscription = None
 
-    def take(self, open_max: int) -> list[Delivered[Any]]:
+    def take(self, open_max: int) -> list[UnitMessage]:
         """Return the assigned messages of the next batch, possibly none. Raises "corrupt-batch".
 
         ``open_max`` limits the unsettled messages of each unit, and 0 means no limit.
@@ -107,7 +106,7 @@ class PartitionStream:
             for unit in self.units.values():
                 self._filtered(unit)
 
-    def _take_some(self, open_max: int) -> list[Delivered[Any]]:
+    def _take_some(self, open_max: int) -> list[UnitMessage]:
         while self.subscription is not None:
             capacity = min([_capacity(unit.progress, open_max) for unit in self.units.values()], default=0)
             if capacity <= 0:
@@ -127,7 +126,7 @@ class PartitionStream:
                 return messages
         return []
 
-    def _messages(self, records: list[DecodedRecord], position: int) -> list[Delivered[Any]]:
+    def _messages(self, records: list[DecodedRecord], position: int) -> list[UnitMessage]:
         if self._slices == 1:
             unit = self.units.get(0)
             return [] if unit is None else self._of_unit(unit, records, position)
@@ -138,7 +137,7 @@ class PartitionStream:
             number = record.offset % slices if key is None else keyed[key]
             if number in by_slice:
                 by_slice[number].append(record)
-        messages: list[Delivered[Any]] = []
+        messages: list[UnitMessage] = []
         for number, some in by_slice.items():
             messages += self._of_unit(self.units[number], some, position)
         return messages
@@ -160,7 +159,7 @@ class PartitionStream:
             self._filtered(unit)
         return matching
 
-    def _of_unit(self, unit: AssignedUnit, records: list[DecodedRecord], position: int) -> list[Delivered[Any]]:
+    def _of_unit(self, unit: AssignedUnit, records: list[DecodedRecord], position: int) -> list[UnitMessage]:
         progress = unit.progress
         if unit.state is not UnitState.ACTIVE or position <= progress.position:
             return []
@@ -181,7 +180,7 @@ class PartitionStream:
             records = [record for record in records if record.offset in chosen]
         topic, partition = self.key
         messages = [
-            Delivered(
+            UnitMessage(
                 topic,
                 partition,
                 record.offset,

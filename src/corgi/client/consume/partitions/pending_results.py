@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from corgi.base.ids import TopicId
-from corgi.client.consume.delivered import AssignedUnit, Finished
+from corgi.client.consume.partitions.units import AssignedUnit, Finished
 
 
 async def until_stored(units: Iterable[AssignedUnit], progressed: asyncio.Event, topic: TopicId, key: bytes) -> None:

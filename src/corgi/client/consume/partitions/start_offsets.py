@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
-from corgi.client.consume.delivered import AssignedUnit
+from corgi.client.consume.partitions.units import AssignedUnit
 from corgi.client.core.progress import Range
 from corgi.client.core.subscriber import Start
 from corgi.client.tasks import start_task

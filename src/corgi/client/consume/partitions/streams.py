@@ -2,13 +2,12 @@
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.delivered import AssignedUnit, Delivered
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.partition_stream import PartitionStream
 from corgi.client.consume.partitions.start_offsets import EARLIEST, offsets_error
+from corgi.client.consume.partitions.units import AssignedUnit, UnitMessage
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.subscriber import Start
@@ -52,7 +51,7 @@ class Streams:
         self._paused: set[int] = set()
         self._all_paused = False
 
-    def take(self, *, fair: bool = False) -> list[Delivered[Any]] | None:
+    def take(self, *, fair: bool = False) -> list[UnitMessage] | None:
         """Return the messages of one batch, an empty list if there are none, or None if too many are unsettled.
 
         With ``fair``, a partition that holds less than its share of ``OPEN_MAX`` is read even beyond that limit, so

@@ -23,7 +23,7 @@ def needs_admission(job: Delivered[bytes], policy: RetryPolicy) -> bool:
 
 async def admit(updates: JournalUpdates, attempt: Attempt, job: Delivered[bytes], policy: RetryPolicy) -> None:
     """Raise Rejected unless the job may run. One with an open saga may still run to undo that."""
-    message, state = cast("QueueMessage", attempt.message), await updates.head_of(job)
+    message, state = cast("QueueMessage", attempt.messages[0]), await updates.head_of(job)
     saga_state = SagaState.CLOSED if state is None else state.saga_state
     is_handled = state is not None and state.is_handled
     if is_handled and saga_state == SagaState.CLOSED:

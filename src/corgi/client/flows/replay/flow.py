@@ -15,9 +15,8 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.flows import Cancellation, Entry, EntryKind
-from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.consume.handlers.slots import Slots
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.flows.replay import older_code
 from corgi.client.flows.replay.branches import Branch, Branches, outside_branches
@@ -55,14 +54,14 @@ class Flow:
     def __init__(
         self,
         updates: JournalUpdates,
-        runner: LendingRunner,
+        slots: Slots,
         attempt: Attempt,
         branches: Branches,
         task: asyncio.Task[None] | None,
         policy: RetryPolicy,
     ) -> None:
         self.updates = updates
-        self.job = cast("Delivered[bytes]", attempt.copy)
+        self.job = attempt.copies[0]
         self.journal = updates.journal_of(token_of_flow(self.job))
         self.interruption: Exception | None = None
         self.hides_errors = False
@@ -76,11 +75,11 @@ class Flow:
         self.branches = branches
         self.operations = Operations(self.journal, branches)
         self._loop = updates.shell.loop
-        self._runner = runner
+        self._slots = slots
         self._attempt = attempt
         self._task = task
         self._policy = policy
-        self._idleness: Idleness | EndedIdleness = Idleness(self, updates, runner, attempt)
+        self._idleness: Idleness | EndedIdleness = Idleness(self, updates, slots, attempt)
         self.turns = Turns(self._loop, branches, self.journal, self.operations.is_reached, self._idleness)
         self._setbacks = Setbacks()
         self._listed: dict[str, Entry] | None = None  # the failures to retry, once the journal is read
@@ -214,7 +213,7 @@ class Flow:
         is_last = not self._policy.allows(max(self.job.attempt - journal.forgiven, 1) + 1)
         if is_last and journal.count < LINGERING_ENTRIES:
             return
-        if missing() and self._runner.may_linger(self._attempt) and lingering.is_promising(self.job.topic, topic):
+        if missing() and self._slots.may_linger(self._attempt) and lingering.is_promising(self.job.topic, topic):
             await self.turns.wait(operation.branch, Wait(missing, inf, has_children=True, lingers=True), LINGER_S)
             lingering.note_outcome(self.job.topic, topic, is_vain=missing() > 0)
 
@@ -261,7 +260,7 @@ class Flow:
             raise StepError.mismatch("invalid-step", f"{name!r} was stored as a {kind.name.lower()}", hint)
 
     def is_over(self) -> bool:
-        return self.turns.is_closed or self.interruption is not None or self._runner.is_interrupted(self._attempt)
+        return self.turns.is_closed or self.interruption is not None or self._attempt.is_interrupted
 
     # Setbacks
 

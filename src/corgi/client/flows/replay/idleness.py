@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.consume.handlers.slots import Slots
 from corgi.client.consume.retry_policy import Waiting
 from corgi.client.flows.replay.journal_updates import JournalUpdates
 from corgi.client.flows.replay.lingering import LINGER_S
@@ -61,13 +61,13 @@ class EndedIdleness:
 
 
 class Idleness:
-    """Implements ``turns.Idleness`` and ``lending.Lender``."""
+    """Implements ``turns.Idleness`` and ``slots.Lender``."""
 
-    def __init__(self, flow: IdleFlow, updates: JournalUpdates, runner: LendingRunner, attempt: Attempt) -> None:
+    def __init__(self, flow: IdleFlow, updates: JournalUpdates, slots: Slots, attempt: Attempt) -> None:
         self._flow = flow
         self._updates = updates
         self._loop = updates.shell.loop
-        self._runner = runner
+        self._slots = slots
         self._attempt = attempt
         self._idle_at = -1  # the ``changes`` of the turns at that time
         self._is_proven = False
@@ -94,7 +94,7 @@ class Idleness:
         if self._lending is not None:
             self._end_lending()
         if self._attempt.is_lent:
-            self._reclaimed = self._runner.reclaim(self._attempt)
+            self._reclaimed = self._slots.reclaim(self._attempt)
             self._reclaimed.add_done_callback(self._continue)
             self._leaving = self._loop.call_later(LINGER_S, self._leave)
         return self._reclaimed is None
@@ -139,7 +139,7 @@ class Idleness:
     def _continue(self, _: object) -> None:
         self._reclaimed = None
         self._end_leaving()
-        self._runner.restart_timeout(self._attempt)
+        self._attempt.restart_timeout(self._attempt.timeout_s)
         self._flow.turns.changed()
 
     def _end_lending(self) -> None:
@@ -150,7 +150,7 @@ class Idleness:
     def _lend(self) -> None:
         self._lending = None
         if not (self._flow.turns.is_closed or self._flow.turns.active):
-            self._runner.lend(self._attempt, self)
+            self._slots.lend(self._attempt, self)
             self._restart_following()
 
     def _follow_unless_suspending(self) -> None:
@@ -200,13 +200,13 @@ class Idleness:
         if not self._is_proven or self._flow.journal.count < LINGERING_ENTRIES or len(waits) != 1:
             return False
         is_due_soon = next(iter(waits)).due_ms < self._updates.now_ms() + LINGER_S * 1000
-        return is_due_soon and self._runner.may_linger(self._attempt)
+        return is_due_soon and self._slots.may_linger(self._attempt)
 
     def _linger(self) -> None:
         flow = self._flow
         if not self._attempt.is_lent and self._reclaimed is None:
             self._end_lending()
-            self._runner.lend(self._attempt, self)
+            self._slots.lend(self._attempt, self)
             if isinstance(self._following, asyncio.Task):  # its request says that the attempt works
                 self._restart_following()
         if self._reading is not None:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, cast
 
 from corgi.base.jobs.flows import EntryKind
 from corgi.client.consume.handlers.attempt import Attempt
-from corgi.client.consume.handlers.lending import LendingRunner
+from corgi.client.consume.handlers.slots import Slots
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.retry_policy import Rejected, RetryPolicy, Waiting, error_text
 from corgi.client.flows.replay.branches import Branches, Watched, watch_tasks
@@ -29,7 +29,7 @@ class Worker:
     updates: JournalUpdates
     step_threads: Executor
     hooks: Hooks
-    runner: LendingRunner = field(init=False)
+    slots: Slots = field(init=False)
     on_flow: ClassVar[Callable[[Flow], None] | None] = None  # during a test, whose clock must know the flows' waits
 
 
@@ -44,7 +44,7 @@ class Steps:
         self.mailboxes: dict[str, Mailbox] = {}
         self._worker = worker
         self._attempt = attempt
-        self._message = cast("QueueMessage", attempt.message)
+        self._message = cast("QueueMessage", attempt.messages[0])
         self._policy = policy
         self._in_thread = in_thread
         self._in_threads: set[Future[Any]] = set()
@@ -59,7 +59,7 @@ class Steps:
         if self._flow is None:
             worker = self._worker
             task = None if self._in_thread else self._attempt.task
-            self._flow = Flow(worker.updates, worker.runner, self._attempt, self.branches, task, self._policy)
+            self._flow = Flow(worker.updates, worker.slots, self._attempt, self.branches, task, self._policy)
             if Worker.on_flow is not None:
                 Worker.on_flow(self._flow)
         return self._flow
@@ -88,7 +88,7 @@ class Steps:
 
     async def wait_for_threads(self) -> None:
         """Keep a cancelled job's key until its plain steps have returned, unless a timeout or a stop comes too."""
-        if not (self._in_thread or self._worker.runner.is_abandoned(self._attempt)):
+        if not (self._in_thread or self._attempt.is_abandoned):
             await self.threads_returned()
 
     async def threads_returned(self) -> None:
@@ -122,7 +122,7 @@ class Steps:
             self.branches.close()
         if flow is None or flow.interruption is None:
             return returned
-        if self._worker.runner.is_interrupted(self._attempt):
+        if self._attempt.is_interrupted:
             raise asyncio.CancelledError
         # The flow must not hold the raised exception, whose traceback holds the flow.
         raise Waiting(flow.interruption.delay_s) if type(flow.interruption) is Waiting else flow.interruption

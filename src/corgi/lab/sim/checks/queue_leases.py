@@ -12,8 +12,7 @@ from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.client.consume.leases.held_messages import QueueMessage
-from corgi.client.consume.leases.queue_partition import QueuePartition
+from corgi.client.consume.leases.queue_partition import QueuePartition, WorkerMessage
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.core.state.queues.settled import Settled
 from corgi.lab.history.model import NEVER
@@ -38,7 +37,7 @@ class Watch:
         self._place = cast("QueuePartition", listener)
         retry = self._place.retry
 
-        def reported(message: QueueMessage, delay_s: float, reason: str) -> None:
+        def reported(message: WorkerMessage, delay_s: float, reason: str) -> None:
             leases.retries.reported(self._delivery(message.offset), message.attempt, delay_s)
             retry(message, delay_s, reason)
 

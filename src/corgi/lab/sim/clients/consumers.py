@@ -273,7 +273,7 @@ class Member:
 
     def _process(self, machine: Machine, message: Any) -> str:
         """Return a process name that changes with each assignment, since a new one repeats uncommitted messages."""
-        assigned = message.held.message.held  # the handler has a copy, which is held by the attempt
+        assigned = message.held.messages[0].held  # the handler has a copy, which is held by the attempt
         unit = (message.partition, assigned.slice)
         held, life = self._held.get(unit, (None, 0))
         if held is not assigned:
