@@ -75,7 +75,7 @@ class JobListing:
             listed = "retrying" if state == "waiting" else state
             request = s.ListJobs(route.topic, partition, group, listed, Offset(first), limit - len(found), state)
             reply = await self.in_partition(route, request)
-            found += [(partition, info) for info in reply.jobs if job_state_of(listed, info) == state]
+            found += [(partition, info) for info in reply.jobs]
             partition, first = (partition + 1, 0) if reply.resume < 0 else (partition, reply.resume)
             continuations += reply.resume >= 0
 
