@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+import huge_pages
 from fork_server import ForkServer, import_corgi_eagerly
 
 # The plugin of `corgi.testing` is registered here, not by its entry point (see addopts in pyproject.toml).
@@ -40,6 +41,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+huge_pages.disable_for_children()
 import_corgi_eagerly()
 
 _forks = ForkServer() if sys.platform == "linux" else None
@@ -52,6 +54,11 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     if _forks is not None:
         _forks.enabled = item.get_closest_marker("real_processes") is None
     return (yield)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes() -> None:
+    huge_pages.enable_for_children()
 
 
 def pytest_collection() -> None:
