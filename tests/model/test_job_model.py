@@ -5,12 +5,15 @@ from pathlib import Path
 
 import pytest
 
+from effort import CAMPAIGN
 from model import shrinking
 from model.jobs.run import JobRun
 from model.known_failures import KNOWN, is_triggered
 from model.runs import STEPS
 from model.states import Mismatch
 from suites.known_issues import expect
+
+SEEDS = range(1, 56 if CAMPAIGN else 21)
 
 
 def explore(seed, length):
@@ -27,7 +30,7 @@ def test_short_program_follows_the_manual(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [*range(1, 56), 753479478])  # the last reaches an age limit inside a chunk
+@pytest.mark.parametrize("seed", [*SEEDS, 753479478])  # the last reaches an age limit inside a chunk
 def test_program_follows_the_manual(seed):
     explore(seed, STEPS)
 

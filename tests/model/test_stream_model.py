@@ -3,6 +3,7 @@
 import pytest
 
 from corgi.broker.consumers import reset_writes
+from effort import CAMPAIGN
 from model import known_failures, shrinking
 from model.steps import During, DuringOutage, Fault, Outage, Together
 from model.streams.rules import OUTPUTS
@@ -34,7 +35,7 @@ def test_short_program(seed):
     check_seed(seed, length=10, forced=["StartWorker"], without=["three_nodes", "Fault", "During"])
 
 
-@pytest.mark.parametrize("seed", range(1, 14))
+@pytest.mark.parametrize("seed", range(1, 14 if CAMPAIGN else 7))
 def test_program(seed):
     check_seed(seed)
 
