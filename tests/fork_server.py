@@ -142,6 +142,7 @@ def _serve(channel: socket.socket) -> None:
         importlib.import_module(name)
     for name in PROGRAMS[1:]:
         del sys.modules[name]  # it runs again as __main__
+    sys.modules["corgi.cli.main"].build("server").parse_args(["server", "--config", "node.toml"])  # fills caches
     gc.collect()
     gc.freeze()
     _skip_first_unfreeze()

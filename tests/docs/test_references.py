@@ -31,6 +31,7 @@ def test_http_reference_ignores_a_struct_of_the_same_name():
     assert f"### {namesake.__name__}\n\nMessages to publish." in regenerated(read("http"))
 
 
+@pytest.mark.long
 def test_every_argument_has_a_description_and_a_readable_default():
     rows = re.findall(r"^\| (`.+?`) \|(?:([^|]*)\|)?(.*)\|$", cli(), re.MULTILINE)
     items = re.findall(r"^- ((?:`[^`]+`(?:, )?)+)( \(.*?\))?(:.*)?$", cli(), re.MULTILINE)
