@@ -60,7 +60,7 @@ def test_a_batch_that_is_refused_leaves_the_others_alone() -> None:
     known = {"producer_id": 7, "producer_epoch": 0}
     world.publish(0, a_batch(b"0", **known, base_sequence=0))
     world.publish(1, a_batch(b"too far", **known, base_sequence=9))
-    world.publish(2, a_batch(b"again", **known, base_sequence=0))
+    world.publish(2, a_batch(b"0", **known, base_sequence=0))
     world.publish(3, a_batch(b"1"))
     assert world.end_turn() == 1
     assert world.results() == [(0, 0), (errors.OUT_OF_ORDER_SEQUENCE, -1), (0, 0), (0, 1)]

@@ -259,7 +259,12 @@ async def test_shortage_of_descriptors_is_not_reported_as_a_full_disk(virtual_cl
 
 async def test_silent_links_of_a_late_node_are_blamed_on_its_processor(virtual_cluster) -> None:
     mq = await connect(virtual_cluster)
-    first, *others = sorted(await mq.status(), key=lambda reply: reply.node)
+
+    async def after_the_start():
+        replies = await mq.status()
+        return None if any(reply.impairments for reply in replies) else replies
+
+    first, *others = sorted(await eventually(after_the_start), key=lambda reply: reply.node)
     silent = structs.replace(first, impairments=tuple(Impairment(1, Cause.LINK_SILENT, peer) for peer in (2, 3)))
     assert {code for code, _ in progress_problems([silent, *others])} == {"node-cut-off", "link-silent"}
     silent.counters["late_percent"] = 90
