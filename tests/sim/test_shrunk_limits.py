@@ -34,5 +34,5 @@ def test_a_limit_is_shrunk_in_importing_modules_and_restored(monkeypatch: pytest
 
 def test_another_constant_of_the_same_name_is_left_alone() -> None:
     before = settled.PIECE
-    with limits.shrunk({("core.state.snapshot", "PIECE"): 1}):
+    with limits.shrunk({("core.state.snapshots.snapshot", "PIECE"): 1}):
         assert (1, before) == (snapshot.PIECE, settled.PIECE)
