@@ -120,9 +120,10 @@ async def test_exactly_once_survives_cancellations(mq: corgi.Corgi, name: str) -
     async def handler(m: Message[bytes], tx: Any) -> None:
         nonlocal handled
         handled += 1
+        number = handled  # other handlers start during the wait
         await asyncio.sleep(0)
         tx.publish(f"{name}-out", m.value, key=m.key)
-        if handled % 60 == 0:
+        if number % 60 == 0:
             crash.set()
 
     for _ in range(4):

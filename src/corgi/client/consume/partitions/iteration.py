@@ -78,8 +78,9 @@ class GroupIteration(NoListener):
     def take(self, only_from: AssignedUnit | None = None) -> UnitMessage | None:
         """Start and decode the next message. Return None if that needs a call of ``more``, or another unit is next."""
         source = self._source
-        while (unit := source.next_unit) is not None and only_from in (None, unit):
-            if self._closed or (unit.ready[0]._suspect and self._awaits_mark(unit.ready[0])):
+        while source.rotation and not self._closed:
+            unit = source.rotation[0]
+            if (only_from or unit) is not unit or (unit.ready[0]._suspect and self._awaits_mark(unit.ready[0])):
                 break
             if (message := source.start_first(unit)) is None:
                 continue
@@ -102,10 +103,10 @@ class GroupIteration(NoListener):
         """Wait until there are messages to take. Return False if the subscription is closed."""
         source = self._source
         while not self._closed:
-            has_room = source.next_unit is not None or source.read()
-            if (unit := source.next_unit) is not None:
-                if self._awaits_mark(unit.ready[0]):
-                    await self._mark_suspects(unit)
+            has_room = bool(source.rotation) or source.read()
+            if source.rotation:
+                if self._awaits_mark(source.rotation[0].ready[0]):
+                    await self._mark_suspects(source.rotation[0])
                 if self._shell.loop.time() - self._yielded_at > YIELD_S:
                     await asyncio.sleep(0)
                     self._yielded_at = self._shell.loop.time()
@@ -165,7 +166,8 @@ class GroupIteration(NoListener):
     @override
     def notify(self) -> None:
         self._changed.set()
-        self._close_if_abandoned()
+        if self._abandoned:
+            self._close_if_abandoned()
 
     @override
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
@@ -184,8 +186,11 @@ class GroupIteration(NoListener):
             return
         if self.at_most_once:
             return
-        unit = check_held(message)
-        unit.running += message.verdict is REQUEUED  # its retry is acknowledged without having started
+        unit = message.held
+        if message.offset not in unit.progress.open:
+            raise not_delivered(message)
+        if message.verdict is REQUEUED:  # its retry is acknowledged without having started
+            unit.running += 1
         message.verdict = ACKNOWLEDGED
         self._settles = True
         self._source.ack(message)

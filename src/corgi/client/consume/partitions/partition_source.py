@@ -11,8 +11,9 @@ has a lane; see ``retried_keys``.
 import asyncio
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import islice, takewhile
+from itertools import groupby, islice, takewhile
 from math import inf
+from operator import attrgetter
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.trace_records import FailedAttempt
@@ -65,7 +66,7 @@ class PartitionSource:
         self._by_partition = order == "partition"
         self._in_log_order = order == "log"
         self._at_most_once = options.semantics == "at_most_once"
-        self._rotation: deque[AssignedUnit] = deque()  # the units that have ready messages
+        self.rotation: deque[AssignedUnit] = deque()  # the units that have ready messages
         self._retries: dict[AssignedUnit, dict[int, asyncio.TimerHandle]] = {}  # then by offset
         self._to_rewind: set[AssignedUnit] = set()  # in log order, once none of their messages is running
         self._uncommitted = 0  # at most once: messages that wait for their offsets to be committed
@@ -80,22 +81,16 @@ class PartitionSource:
 
     # In log order
 
-    @property
-    def next_unit(self) -> AssignedUnit | None:
-        """The unit whose ready messages come next, if any has some."""
-        return self._rotation[0] if self._rotation else None
-
     def read(self) -> bool:
         """Decode a batch. Return False if too many messages are unsettled for that. Raises "corrupt-batch"."""
         self._read_until_ready()
         return not self._acks_until_recheck
 
     def start_first(self, unit: AssignedUnit) -> UnitMessage | None:
-        """Start the first ready message of ``next_unit``. Return None if it was settled, or has to wait."""
+        """Start the first ready message of ``rotation[0]``. Return None if it was settled, or has to wait."""
         message = unit.ready.popleft()
         if not unit.ready:
-            self._rotation.popleft()
-            unit.full = False
+            self.rotation.popleft()
         if self._at_most_once:  # nothing waits for its settlement
             return message
         if message.offset not in unit.progress.open:
@@ -125,13 +120,13 @@ class PartitionSource:
         return zip(iter(self.take, None))
 
     def take(self) -> UnitMessage | None:
-        rotation = self._rotation
+        rotation = self.rotation
         if self._may_have_more or (self._acks_until_recheck and not rotation):
             self._read()
         return self._start_next() if rotation else None
 
     def _start_next(self) -> UnitMessage:
-        rotation = self._rotation
+        rotation = self.rotation
         unit = rotation[0]
         ready = unit.ready
         message = ready.popleft()
@@ -146,7 +141,7 @@ class PartitionSource:
         return message
 
     def supply(self, limit: int, *, followers: bool) -> Supply:
-        rotation = self._rotation
+        rotation = self.rotation
         if self._acks_until_recheck and not rotation:
             self._read()
         decoded_max = limit if followers else limit + LOOKAHEAD
@@ -163,8 +158,8 @@ class PartitionSource:
 
     def take_batch(self, limit: int, *, followers: bool) -> list[UnitMessage]:
         batch: list[UnitMessage] = []
-        while self._rotation and len(batch) < limit:
-            head = self._rotation[0].ready[0]
+        while self.rotation and len(batch) < limit:
+            head = self.rotation[0].ready[0]
             alone = runs_alone(head, self._failures.policy) or has_crashed(head)
             if alone and batch:
                 break
@@ -258,7 +253,7 @@ class PartitionSource:
     def drained(self, unit: AssignedUnit) -> None:
         """Drop the unit's unstarted messages. At most once, their committed offsets are taken back."""
         if unit.ready:
-            self._rotation.remove(unit)
+            self.rotation.remove(unit)
         unstarted = [*unit.ready, *unit.lanes.take_waiting(), *unit.handed]
         unit.ready.clear()
         self._to_rewind.discard(unit)
@@ -319,7 +314,7 @@ class PartitionSource:
                 self.member.commit_first(messages)
             else:
                 self._admit(messages)
-            if self._rotation:
+            if self.rotation:
                 self.listener.notify()
                 return
 
@@ -358,15 +353,22 @@ class PartitionSource:
         return wait_s > 0
 
     def _admit(self, messages: Sequence[UnitMessage]) -> None:
+        if self._in_log_order:  # ``start_first`` decides which of them wait
+            for unit, some in groupby(messages, attrgetter("held")):
+                if not unit.ready:
+                    self.rotation.append(unit)
+                unit.ready.extend(some)
+            self.listener.notify()
+            return
         for message in messages:
             unit = message.held
             lane = message.key if self._by_key else 0 if self._by_partition else None
             if lane is None or unit.lanes.enter(lane, message):
-                if message.attempt > 1 and not self._in_log_order and self._is_held_back(message):
+                if message.attempt > 1 and self._is_held_back(message):
                     continue
                 ready = unit.ready
                 if not ready:
-                    self._rotation.append(unit)
+                    self.rotation.append(unit)
                 ready.append(message)
                 unit.full = len(ready) >= self._ready_low
         self.listener.notify()
@@ -390,7 +392,7 @@ class PartitionSource:
                 unit.batched.remove(following.offset)
                 return
             if not unit.ready:
-                self._rotation.append(unit)
+                self.rotation.append(unit)
             unit.ready.append(following)
 
     def _end_failing(self, message: UnitMessage, unit: AssignedUnit) -> None:
@@ -440,6 +442,6 @@ class PartitionSource:
         unit = message.held
         if unit.may_begin() and is_held(message):
             if not unit.ready:
-                self._rotation.append(unit)
+                self.rotation.append(unit)
             unit.ready.appendleft(message)
             self.listener.notify()
