@@ -41,9 +41,8 @@ if TYPE_CHECKING:  # SQLAlchemy's asyncio module needs greenlet, which is option
 
 logger = logging.getLogger("corgi.outbox")
 CLOSE_S = 5.0  # for sending the last messages
-Transact = Callable[
-    [Callable[[sa.Connection], Any]], Coroutine[Any, Any, Any]
-]  # calls a function with a new connection
+# Calls a function with a new connection.
+Transact = Callable[[Callable[[sa.Connection], Any]], Coroutine[Any, Any, Any]]
 
 
 class OutboxOptions(TypedDict, total=False):
