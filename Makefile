@@ -10,15 +10,17 @@ export PYTHON
 # A part of `make campaign` starts no test after this time.
 MINUTES ?= 55
 RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 --module-times=build/module-times/$@.txt
+# The long modules that `make eager` runs: flows and gathered publishes start the most tasks.
+EAGER_LONG = $(addprefix tests/client/,app/test_app_steps.py app/test_step_branches.py publish/test_gathering.py)
 # The same order of sets in every run. Only a campaign varies it.
-test check fast long integration coverage: export PYTHONHASHSEED = 1
+test check fast long eager integration coverage: export PYTHONHASHSEED = 1
 # Each worker and each node that tests start would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test everything long integration check fast lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels seed-search release-checks release clean
+.PHONY: help venv test everything long eager integration check fast lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels seed-search release-checks release clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,11 +32,15 @@ venv: $(READY) ## Create .venv, or bring it up to date
 test: $(READY) ## Run the fast tests and one real pass through each capability, in three minutes
 	$(RUN_TESTS) -m "smoke or not long and not integration and not extended" $(ARGS)
 
-everything: ## Run make lint, test, long, compat and integration
-	@$(MAKE) --no-print-directory --keep-going lint test long compat integration
+everything: ## Run make lint, test, long, eager, compat and integration
+	@$(MAKE) --no-print-directory --keep-going lint test long eager compat integration
 
 long: $(READY) ## Run the long tests, which need only Python
 	$(RUN_TESTS) -m "long and not smoke and not integration and not extended" $(ARGS)
+
+eager: $(READY) ## Run the SDK's tests with asyncio.eager_task_factory; with all long ones: make eager EAGER_LONG=tests/client
+	$(RUN_TESTS) --eager-tasks -m "not long and not integration and not extended" tests/client $(ARGS)
+	$(RUN_TESTS) --eager-tasks -m "long and not smoke and not integration and not extended" $(EAGER_LONG) $(ARGS)
 
 integration: $(READY) ## Run the extended tests and those that need other programs, and list what to install
 	PATH="$$PATH:$(CURDIR)/.programs/bin" $(RUN_TESTS) -m "integration or extended" $(ARGS)

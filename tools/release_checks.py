@@ -100,6 +100,7 @@ FAULTS = f"{FAULT_PROGRAMS} && .venv/bin/python -m tools.fault_programs {FAULTS_
 FAULTS_CODE = (*PRODUCT, "tools/fault_programs.py")
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
 CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
+EAGER = "make eager EAGER_LONG=tests/client"
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
 CONTRACT_PAGE = "docs/guides/steering-jobs.md"
 CONTAINER_PROGRAMS = "buildah podman crun debootstrap systemd-container iproute2"
@@ -111,14 +112,15 @@ LOWEST_PAGES = (*GUIDES, "docs/internals/protocol.md", "docs/reference/compatibi
 CHECKS = (
     Check("ci", 40, (".ci/run",), pages=EVERYTHING),
     Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
+    Check("eager", 10, (EAGER,), tests=("tests/client/*",)),
     Check("faults", 15, (FAULTS,), Lane.WAITING, tests=(), code=FAULTS_CODE, programs=FAULTS_FOLDER),
     Check("contract", 15, (CONTRACT,), Lane.WAITING, pages=(CONTRACT_PAGE,), tests=("tests/contract/*",)),
     Check("lowest", 5, ("make lowest",), Lane.WAITING, pages=LOWEST_PAGES),
     Check("kubernetes", 25, (KUBERNETES,), Lane.WAITING, pages=(KUBERNETES_PAGE,), tests=("tests/real_kubernetes/*",)),
     Check("containers", 15, (CONTAINERS,), Lane.WAITING, pages=GUIDES),
-    Check("past-failures", 15, (PAST_FAILURES,), Lane.COMPUTING, tests=("tests/sim/*", "tests/model/*")),
-    Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS)), Lane.COMPUTING, tests=()),
-    Check("simulator", 60, (SIMULATOR,), Lane.COMPUTING, tests=(), code=PRODUCT),
+    Check("past-failures", 10, (PAST_FAILURES,), Lane.COMPUTING, tests=("tests/sim/*", "tests/model/*")),
+    Check("model", 10, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS)), Lane.COMPUTING, tests=()),
+    Check("simulator", 55, (SIMULATOR,), Lane.COMPUTING, tests=(), code=PRODUCT),
 )
 
 

@@ -16,7 +16,7 @@ echo "$*" >> calls
 echo "$*" | grep -qx "$FAILING" || exit 0
 [ "$(grep -cx "$FAILING" calls)" -gt "$FAILURES" ]
 """
-STAGES = ["test", "lint", "long", "compat", "integration ARGS=--require-programs"]
+STAGES = ["test", "lint", "long", "eager", "compat", "integration ARGS=--require-programs"]
 DOWNLOADS = {
     "venv": "the pinned requirements",
     "programs": "the test programs",
