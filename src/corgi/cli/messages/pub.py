@@ -83,6 +83,9 @@ def pub(
     # CSV with a header line; the whole row is the value
     corgi pub flights flights.csv.gz --key-column tailnum
 
+    # JSON Lines
+    corgi pub orders orders.jsonl --key-column customer
+
     # Lines of the form KEY:VALUE
     corgi pub users --separator :
 
@@ -102,6 +105,7 @@ def pub(
         A name matches in any case. Spaces around an unquoted key, blank rows and repeated headers are dropped.
         Title and comment lines above the header are skipped and reported. Quoted fields may contain line breaks.
         A later line that is no row, such as a footer without a separator, is an error.
+        In JSON Lines, it is the exact name of a field with text or a whole number.
     separator
         With --key-column, the column separator. Default: the comma, semicolon, tab or | of the header line, or a
         comma without a header. Alone, the text between key and value.
