@@ -57,3 +57,10 @@ def test_text_that_is_not_unicode_is_escaped(piped: tuple[BackgroundHandler, int
     handler.setFormatter(logging.Formatter())
     log(handler, "caf\udce9")
     assert os.read(reader, 100) == b"caf\\udce9\n"
+
+
+def test_traceback_cannot_control_the_terminal() -> None:
+    error = ValueError("no customer is called \x1b]0;title\x07\r\x9b2J")
+    record = logging.makeLogRecord({"name": "corgi.test", "msg": "failed", "exc_info": (ValueError, error, None)})
+    record.levelname = "ERROR"
+    assert TextFormatter().format(record).endswith("\nValueError: no customer is called \\x1b]0;title\\x07\\x0d\\x9b2J")

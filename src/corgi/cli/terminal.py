@@ -5,7 +5,7 @@ import sys
 from typing import TextIO
 
 from corgi.base.errors import CorgiError
-from corgi.base.support.formatting import format_bytes, format_duration, plural
+from corgi.base.support.formatting import format_bytes, format_duration, plural, printable
 
 __all__ = [
     "discard_output", "format_bytes", "format_duration", "one_line", "plural", "print_error", "printable", "say",
@@ -35,13 +35,6 @@ def print_error(error: CorgiError) -> None:
     say(f"error: {printable(error.message)} [{error.code}]")
     if error.hint:
         say(f"hint: {printable(error.hint)}")
-
-
-def printable(text: str) -> str:
-    """Escape control characters in untrusted text, so that it cannot rewrite the terminal."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() or c == "\n" else f"\\x{ord(c):02x}" for c in text)
 
 
 def one_line(text: str) -> str:

@@ -10,6 +10,8 @@ import time
 from collections.abc import Mapping
 from typing import Any, override
 
+from corgi.base.support.formatting import printable
+
 _PLAIN = re.compile(r"[\w.:/@+\[\]-]+", re.ASCII)
 
 
@@ -54,7 +56,7 @@ class TextFormatter(_Formatter):
         line = f"{clock} {record.levelname.lower():<7} {_event_of(record):<18} {facts}".rstrip()
         if record.exc_info:
             line += "\n" + (record.exc_text or self.formatException(record.exc_info))
-        return line
+        return printable(line)  # an error's text may quote a job's argument
 
 
 def shown(value: object) -> str:

@@ -22,3 +22,10 @@ def format_bytes(size: int | None) -> str:
         if size >= 2 * unit:
             return f"{size / unit:.0f} {name}"
     return f"{size} B"
+
+
+def printable(text: str) -> str:
+    """Escape control characters in untrusted text, so that it cannot rewrite the terminal."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() or c == "\n" else f"\\x{ord(c):02x}" for c in text)

@@ -15,6 +15,7 @@ from typing import Literal, NoReturn, get_args, get_type_hints, override
 from corgi.base.cluster.address import parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.exit_codes import exit_of
+from corgi.base.support.formatting import printable
 from corgi.client.transport.command_options import FLAGS, HELP, selected_settings, take_options
 lazy from corgi.client.arguments import between, seconds
 lazy from corgi.client.consume.run import CONCURRENCY_MAX
@@ -133,7 +134,7 @@ def main(words: Sequence[str]) -> int:
         return 130
     except CorgiError as error:
         hint = _HINT if error.code == "invalid-argument" and error.hint == error.kind.hint else error.hint
-        sys.stderr.write(f"error: {error.message} [{error.code}]\nhint: {hint}\n")
+        sys.stderr.write(printable(f"error: {error.message} [{error.code}]\nhint: {hint}\n"))
         return exit_of(error)
 
 
