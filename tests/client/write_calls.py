@@ -314,7 +314,9 @@ WRITES = {
     "Corgi.submit": Write(lambda mq, n, _: mq.submit(n, b"new"), messages, topic=RESULTS, is_batched=True),
     "Corgi.submit:dedup_id": Write(lambda mq, n, _: mq.submit(n, b"new", dedup_id="id"), messages, topic=RESULTS),
     "Corgi.submit:name": Write(lambda mq, n, _: mq.submit(n, b"new", name="n"), messages, a_flow, RESULTS),
-    "Corgi.submit:debounce": Write(lambda mq, n, _: mq.submit(n, b"new", debounce="1h"), timers, topic=RESULTS),
+    "Corgi.submit:debounce": Write(
+        lambda mq, n, _: mq.submit(n, b"new", key="k", debounce="1h"), timers, topic=RESULTS
+    ),
     "Corgi.request": Write(request, messages, topic=RESULTS, is_batched=True),
     "Corgi.submit_batch": Write(lambda mq, n, _: mq.submit_batch(n, [b"a", b"b"]), messages, topic=RESULTS),
     "SubmittedJob.cancel": Write(lambda _, __, job: job.cancel(), jobs, lambda mq, n: mq.submit(n, b""), RESULTS),

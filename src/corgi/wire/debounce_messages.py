@@ -9,6 +9,8 @@ from corgi.wire.delay_bounds import DUE_MS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range
 
+DEFAULT_NAME = b"corgi-debounce"  # the timer name of a submit without a ``timer_id``
+
 
 class SubmitDebounced(WireRequest, frozen=True, array_like=True, gc=False):
     """Delays the job in the payload, or makes it the message of the pending job with its timer name and key.

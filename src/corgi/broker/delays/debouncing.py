@@ -43,9 +43,13 @@ from corgi.core.state.delays.timer_keys import name_holders, public_id
 from corgi.core.state.delays.timer_table import NamedTimer
 from corgi.core.state.delays.timers import encode_ended, encode_timer
 from corgi.core.state.queues.unique_names import plain_messages
-from corgi.wire.debounce_messages import SubmitDebounced, SubmitDebouncedReply
+from corgi.wire.debounce_messages import DEFAULT_NAME, SubmitDebounced, SubmitDebouncedReply
 
 _OWN_HEADERS = (job_results.TOKEN, DEBOUNCED_SINCE)
+_UNSPECIFIC = (
+    "a debounced job with an argument needs a key or a timer_id, or it would replace jobs with other arguments; "
+    'pass what the job is about, as in key="customer-17"'
+)
 
 
 class Debouncing(Service):
@@ -70,6 +74,8 @@ class Debouncing(Service):
         jobs = plain_messages(payload)
         if len(jobs) != 1 or not self._host.meta.topics.by_id[message.topic].settings.results_group:
             raise CorgiError("invalid-argument", "debounce needs one uncompressed job, and a topic with results")
+        if jobs[0].value and jobs[0].key is None and message.timer_name == DEFAULT_NAME:
+            raise CorgiError("invalid-argument", _UNSPECIFIC)
         job = jobs[0].key, jobs[0].value, [one for one in jobs[0].headers if one[0] not in _OWN_HEADERS], 0
         key = self._names.new_key(route.group, message.topic, message.partition, message.timer_name, payload)
         deadline = Deadline(self._host, timeout_s(message.timeout_ms))

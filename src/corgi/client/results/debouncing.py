@@ -15,10 +15,9 @@ from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
-from corgi.wire.debounce_messages import SubmitDebounced, SubmitDebouncedReply
+from corgi.wire.debounce_messages import DEFAULT_NAME, SubmitDebounced, SubmitDebouncedReply
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
-DEFAULT_NAME = b"corgi-debounce"
 _EXCLUDED = ("delay", "deliver_at", "dedup_id", "dedup_for", "replace", "unique", "name")
 
 
