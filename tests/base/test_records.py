@@ -25,6 +25,7 @@ from corgi.base.records import (
     iter_batch,
     read_batch,
     restamped,
+    sign,
 )
 from waiting import PATIENCE_S
 
@@ -328,3 +329,29 @@ def test_lenient_readers_raise_only_corgi_errors(fields: list[Any], data: st.Dat
         batch[data.draw(st.integers(HEADER_BYTES, len(batch) - 1))] = data.draw(st.integers(0, 255))
     with suppress(CorgiError):
         read_batch(signed(bytes(batch)), lenient=True)
+
+
+def _batch_with(record: bytes) -> bytearray:
+    batch = bytearray(encode_batch([(None, bytes(len(record)), (), 0)]))
+    batch[HEADER_BYTES + 1 :] = record.ljust(len(batch) - HEADER_BYTES - 1, b"\0")
+    sign(batch)
+    return batch
+
+
+HUGE = b"\x9c" + b"\xff" * 8 + b"\x01"  # 2**63 - 50 as a varint
+
+
+@pytest.mark.parametrize("before", [b"", b"\1", b"\1\1\2", b"\1\1\2\2n"], ids=["key", "value", "name", "header"])
+@pytest.mark.parametrize("read", [read_batch, iter_batch, OpenBatch, lambda batch: OpenBatch(batch).lenient()])
+def test_impossible_length_is_a_corrupt_batch(before, read) -> None:
+    with pytest.raises(CorgiError, match="corrupt-batch"):
+        list(read(_batch_with(b"\0\0\0" + before + HUGE)))
+
+
+def test_lack_of_memory_does_not_condemn_a_batch(monkeypatch) -> None:
+    def exhausted(_):
+        raise MemoryError
+
+    monkeypatch.setattr("corgi.base.records.decoder", exhausted)
+    with pytest.raises(MemoryError):
+        read_batch(encode_batch([(b"key", b"value", [("name", b"text")], 0)]))

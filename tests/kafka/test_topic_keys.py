@@ -122,3 +122,7 @@ def test_local_retention_applies_only_with_remote_storage() -> None:
 def test_own_local_retention_is_reported_with_the_keys_of_kafka() -> None:
     reported = {entry.key: entry.value for entry in KEYS.entries_for({"local_retention_bytes": "7"})}
     assert (reported["remote.storage.enable"], reported["local.retention.bytes"]) == ("true", "7")
+
+
+def test_request_for_a_higher_batch_limit_gets_the_highest() -> None:
+    assert KEYS.settings({"max.message.bytes": "20971520"}) == {"max_batch_bytes": "16777216"}

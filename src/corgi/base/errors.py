@@ -56,7 +56,7 @@ _ROWS: tuple[ErrorKind, ...] = (
               "use 1 to 249 letters, digits, '.', '_' or '-'; the names of system topics are reserved"),
     ErrorKind(5, "invalid-argument", False, "An argument is out of range or malformed.", "correct the argument named in the message; retrying the same call will fail again"),
     ErrorKind(6, "record-too-large", False, "The record or batch is larger than the topic allows.",
-              "send smaller records or raise the topic's max_batch_bytes"),
+              "send smaller records, or raise the topic's max_batch_bytes, up to Corgi's limit of 16 MiB"),
     ErrorKind(7, "corrupt-batch", False, "The record batch has a bad checksum or inconsistent fields.",
               "the client or the network corrupted the batch; publish the records again"),
     ErrorKind(8, "offset-out-of-range", False, "The offset is outside the range that the partition stores.",

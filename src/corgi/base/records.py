@@ -29,7 +29,7 @@ from corgi.base.batches.batch import (
 )
 from corgi.base.batches.compiled_codec import CorruptRecordError, DecodedRecord, decoder, encoder
 from corgi.base.batches.compression import codec_number, compress, decompress
-from corgi.base.batches.header_names import with_valid_names
+from corgi.base.batches.odd_records import has_impossible_length, with_valid_names
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
@@ -38,7 +38,7 @@ Header = tuple[str, bytes | None]
 RecordFields = tuple[bytes | None, bytes | None, Sequence[Header], int]  # key, value, headers, timestamp ms
 
 DECODED_BYTES_MAX = 8 * BATCH_BYTES_MAX  # maximum decompressed size of one batch
-_DECODING_ERRORS = (CorruptRecordError, ValueError, OverflowError)
+_DECODING_ERRORS = (CorruptRecordError, ValueError, OverflowError, MemoryError)
 RECORD_BYTES_MIN = 7  # the seven one-byte fields of an empty record
 RECORD_OVERHEAD_MAX = 31  # framing of a record without headers: varints for length, time, offset, key and value sizes
 TIMESTAMP_MAX = 2**62  # keeps timestamp deltas within the format's 64 bits
@@ -227,7 +227,7 @@ def read_batch(
     except _DECODING_ERRORS as error:
         if lenient and isinstance(error, UnicodeDecodeError):
             return list(_decoded(with_valid_names(plain)))
-        raise _damaged(error) from None
+        raise _damaged(error, plain) from None
 
 
 def may_hold(batch: Buffer, some: bytes) -> bool:
@@ -246,7 +246,7 @@ def _decoded(plain: Buffer) -> Iterator[DecodedRecord]:
     try:
         yield from decoder(plain)
     except _DECODING_ERRORS as error:
-        raise _damaged(error) from None
+        raise _damaged(error, plain) from None
 
 
 def _decoded_leniently(plain: Buffer) -> Iterator[DecodedRecord]:
@@ -258,10 +258,15 @@ def _decoded_leniently(plain: Buffer) -> Iterator[DecodedRecord]:
     except UnicodeDecodeError:
         yield from islice(_decoded(with_valid_names(plain)), count, None)
     except _DECODING_ERRORS as error:
-        raise _damaged(error) from None
+        raise _damaged(error, plain) from None
 
 
-def _damaged(error: Exception) -> CorgiError:
+def _damaged(error: Exception, plain: Buffer) -> Exception:
+    """Return the error for a failure of the codec. A true lack of memory says nothing about the batch."""
+    if isinstance(error, MemoryError):
+        if not has_impossible_length(plain):
+            return error
+        error = ValueError("a record states a length that exceeds the batch")
     return CorgiError("corrupt-batch", f"the records of a batch are damaged: {error}")
 
 

@@ -14,6 +14,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from corgi.base.errors import CorgiError
+from corgi.base.limits import FRAME_BYTES_MAX, HEADER_BYTES_MAX
+
 FRAME = struct.Struct(">IIIBBH")
 FRAME_BYTES = FRAME.size  # 16
 LENGTH_BYTES = 4
@@ -44,3 +47,16 @@ def encode_frame(kind: int, message: msgspec.Struct, correlation: int, payload_b
         kind = EXTENDED
     size = len(header)
     return FRAME.pack(FRAME_BYTES - LENGTH_BYTES + size + payload_bytes, correlation, size, kind, 0, 0) + header
+
+
+def size_error(request: msgspec.Struct, payload_bytes: int) -> CorgiError | None:
+    """Return the error for a request that is too large. A node would close the connection, with all its requests."""
+    header_bytes = len(encode_header(request)) + EXTENDED_BYTES
+    if header_bytes > HEADER_BYTES_MAX:
+        text = f"the arguments of the {type(request).__name__} request take {header_bytes} bytes"
+        hint = "use shorter keys and names, or fewer in one call"
+        return CorgiError("invalid-argument", f"{text}; the limit is {HEADER_BYTES_MAX}", hint=hint)
+    if (size := FRAME_BYTES + header_bytes + payload_bytes) > FRAME_BYTES_MAX:
+        text = f"the {type(request).__name__} request takes {size} bytes; the limit is {FRAME_BYTES_MAX}"
+        return CorgiError("record-too-large", text, hint="send fewer or smaller messages in one call")
+    return None

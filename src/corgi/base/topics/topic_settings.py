@@ -144,9 +144,11 @@ class ParsedSettings:
         0, Number(1, REPLICAS_MAX - 1), "The replication factor, if it differs from the cluster's.",
         level=levels.REPLICA_SETS, fixed=True)
     max_batch_bytes: int = _setting(
-        BATCH_BYTES_DEFAULT, _BatchBytes(HEADER_BYTES, LARGE_BATCH_BYTES_MAX), "The maximum size of a record batch.",
+        BATCH_BYTES_DEFAULT, _BatchBytes(HEADER_BYTES, LARGE_BATCH_BYTES_MAX),
+        f"The maximum size of a record batch. A value above {LARGE_BATCH_BYTES_MAX // MIB} MiB is lowered to that.",
         kafka=KafkaKey(
-            "max.message.bytes", "INT", f"the maximum size of a batch, up to {LARGE_BATCH_BYTES_MAX // MIB} MiB",
+            "max.message.bytes", "INT",
+            f"the maximum size of a batch; a value above {LARGE_BATCH_BYTES_MAX // MIB} MiB means that much",
             "message.max.bytes"))
     retention_ms: int = _setting(
         UNLIMITED, Number(1, unlimited=True), "The age at which messages are deleted. The default, -1, is no limit.",
@@ -452,3 +454,14 @@ def _table() -> tuple[dict[str, Setting], dict[str, str]]:
 TABLE, _ATTRIBUTES = _table()  # both by the stored key
 PUBLIC = {key: row for key, row in TABLE.items() if row.description}
 DEFAULTS = ParsedSettings()
+
+
+def within_batch_limit[T: (str, str | None)](config: Mapping[str, T], key: str = "max_batch_bytes") -> dict[str, T]:
+    """Return requested settings in which a batch size above Corgi's own limit is lowered to that limit.
+
+    A refusal would leave a topic with a far lower limit, if a script continues and a producer then creates the topic.
+    """
+    size = integer(config.get(key) or "") or 0
+    if size <= LARGE_BATCH_BYTES_MAX or size == LARGE_LETTER_BYTES_MAX:
+        return dict(config)
+    return {**config, key: str(LARGE_BATCH_BYTES_MAX)}

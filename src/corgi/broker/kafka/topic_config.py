@@ -22,6 +22,7 @@ from corgi.base.topics.topic_settings import (
     LOCAL_RETENTION,
     TABLE,
     ParsedSettings,
+    within_batch_limit,
 )
 from corgi.broker.kafka.topic_keys import (
     APPLIED,
@@ -92,9 +93,9 @@ class TopicKeys:
         self._fixed = FIXED | {MIN_ISR: replace(FIXED[MIN_ISR], default=str(majority), takes=satisfied.__contains__)}
 
     def classify(self, key: str, value: str | None) -> Verdict:
-        """Return what Corgi does with this value of a key. A value that describes Corgi's behaviour is honoured."""
+        """Return what Corgi does with this value of a key. Only a value that it follows exactly is honoured."""
         try:
-            settings = self.settings({key: value})
+            settings = self._exact_settings({key: value})
         except CorgiError as error:
             return Verdict(Treatment.REFUSED, error.message, {})
         row = APPLIED.get(key) or self._fixed.get(key)
@@ -146,6 +147,9 @@ class TopicKeys:
 
         Raises CorgiError "invalid-argument", naming the key.
         """
+        return self._exact_settings(within_batch_limit(wanted, _BY_SETTING["max_batch_bytes"]))
+
+    def _exact_settings(self, wanted: Mapping[str, str | None]) -> dict[str, str | None]:
         found: dict[str, str | None] = {}
         for key, value in wanted.items():
             applied = APPLIED.get(key)

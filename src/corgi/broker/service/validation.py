@@ -11,7 +11,7 @@ from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.jobs.job_headers import check_job_headers, long_key
-from corgi.base.limits import HEADERS_MAX, JOB_HEADERS_MAX, JOB_KEY_BYTES_MAX
+from corgi.base.limits import HEADERS_MAX, JOB_HEADERS_MAX, JOB_KEY_BYTES_MAX, LARGE_BATCH_BYTES_MAX
 from corgi.base.records import iter_batch, read_batch
 from corgi.base.topics.full_topics import is_needed_to_shrink
 from corgi.base.topics.partitioners import PARTITIONERS, KeyedPartitions
@@ -73,9 +73,8 @@ def check_writable(
     if route.mirrored:
         raise CorgiError("topic-mirrored")
     if len(batch) > route.bytes_max:
-        raise CorgiError(
-            "record-too-large", f"the batch has {len(batch)} bytes; the topic's limit is {route.bytes_max}"
-        )
+        whose = "Corgi's" if route.bytes_max >= LARGE_BATCH_BYTES_MAX else "the topic's"
+        raise CorgiError("record-too-large", f"the batch has {len(batch)} bytes; {whose} limit is {route.bytes_max}")
     records = None
     bounds = route.timestamps
     timed = bounds is not None and (bounds.before_ms != UNLIMITED or parse_header(batch).max_timestamp == NO_TIMESTAMP)

@@ -21,7 +21,7 @@ from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId,
 from corgi.base.jobs.job_results import SOURCE_LABEL
 from corgi.base.topics.part_names import source_of_letters, source_of_results
 from corgi.base.topics.topic_names import check_topic_name
-from corgi.base.topics.topic_settings import ParsedSettings
+from corgi.base.topics.topic_settings import ParsedSettings, within_batch_limit
 from corgi.base.wake import Wake
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -129,10 +129,12 @@ class Administration(Service):
         With ``colocate_with``, each partition shares a Paxos group with the same partition of that topic. Both topics
         must have the same number of partitions.
         """
+        message = replace(message, config=within_batch_limit(message.config))
         return await result_or(self._create(_Request(self._host, message.timeout_ms), message), _failure)
 
     async def alter(self, message: AlterTopic) -> TopicReply:
         """Change settings and add partitions. Errors include "unknown-topic" and "invalid-argument"."""
+        message = replace(message, config=within_batch_limit(message.config))
         request = _Request(self._host, message.timeout_ms)
         return await result_or(self._change(request, partial(self._alteration, request, message)), _failure)
 

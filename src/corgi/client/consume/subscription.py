@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, Self
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import retried_for
-from corgi.base.records import read_batch
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.messages import Message
+from corgi.client.stored_batches import read_stored
 from corgi.client.transport.shell import Shell
 
 YIELD_S = 0.005  # a consumer that never has to wait yields to the event loop after this time
@@ -222,7 +222,7 @@ def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:
             record.value,
             tuple(record.headers) if record.headers else (),
         )
-        for record in read_batch(batch, checked=True, lenient=True)
+        for record in read_stored(topic, partition, batch)
     ]
     if messages and messages[0].offset < wanted:
         messages = [message for message in messages if message.offset >= wanted]

@@ -31,6 +31,7 @@ from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.debounce_messages import SubmitDebounced
 from corgi.wire.dedup_messages import PublishEach, PublishEachLater, PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
+from corgi.wire.frame import size_error
 from corgi.wire.group_messages import Commit, GroupHeartbeat
 from corgi.wire.lookup_messages import PublishFirst
 from corgi.wire.messages import Fetch, InitProducer, Metadata, WireMessage
@@ -160,8 +161,9 @@ class RequestTracker:
         backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
         deadline = self._clock.now() + (timeout_s or self._options.request_timeout_s)
         ask = PendingRequest(message, group, deadline, judge, done, backoff, payload, beside, patient)
-        if self._refusal is not None:
-            self._finish(ask, self._refusal, memoryview(b""))
+        refusal = self._refusal or size_error(message, sum(map(len, payload)))
+        if refusal is not None:
+            self._finish(ask, refusal, memoryview(b""))
         else:
             self._waiting[ask] = None
             self._timeout_at = min(self._timeout_at, deadline)

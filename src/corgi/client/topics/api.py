@@ -398,7 +398,7 @@ class Topics:
             topic = self._described(await self._administer(message, timeout_s))
         except _RepeatedError as repeated:
             raise repeated.error from None
-        warn_of_unused_settings(name, topic.config, config)
+        warn_of_unused_settings(name, topic.config, message.config)
         return topic
 
     @write_call

@@ -9,7 +9,7 @@ class TopicSettings(TypedDict, total=False):
 
     Attributes:
         replicas: The replication factor, if it differs from the cluster's. Fixed at creation.
-        max_batch_bytes: The maximum size of a record batch.
+        max_batch_bytes: The maximum size of a record batch. A value above 16 MiB is lowered to that.
         retention_ms: The age at which messages are deleted. The default, -1, is no limit.
         retention_bytes: The maximum size of a partition. The default, -1, is no limit.
         max_bytes: The topic's size at which publishers are refused. With queues, only unsettled messages count.

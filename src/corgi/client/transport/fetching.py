@@ -5,17 +5,19 @@ ranges that hold only control batches, aborted transactions or compacted keys.
 """
 
 import asyncio
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
 from corgi.client.messages import Message, size_of
 from corgi.client.pages import Load
+from corgi.client.stored_batches import unreadable
 from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for_payload
 from corgi.client.transport.shell import Shell
@@ -168,9 +170,16 @@ def _messages(
     for length in lengths:
         batch = memoryview(payload)[at : at + length]
         at += length
-        for one in iter_batch(batch, lenient=True):
+        for one in _records(target, batch):
             if one.offset >= offset and (only is None or one.offset in only):
                 headers = tuple(one.headers) if one.headers else ()
                 message = Message(target.name, target.partition, one.offset, one.timestamp, one.key, one.value, headers)
                 found.append(message)
     return found
+
+
+def _records(target: FetchTarget, batch: memoryview) -> Iterator[DecodedRecord]:
+    try:
+        yield from iter_batch(batch, lenient=True)
+    except CorgiError as error:
+        raise unreadable(target.name, target.partition, batch, error) from None

@@ -13,7 +13,7 @@ from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import current_call
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
-from corgi.wire.frame import Frame, encode_header
+from corgi.wire.frame import Frame, encode_header, size_error
 from corgi.wire.messages import (
     Metadata,
     MetadataReply,
@@ -200,6 +200,8 @@ async def ask_each_node[R: WireMessage](shell: Shell, message: WireMessage, kind
 
     Raises "permission-denied" if a node denies it, so that the node is not mistaken for one that is down.
     """
+    if refusal := size_error(message, 0):
+        raise refusal
     responses: list[R] = []
     denials: list[CorgiError] = []
     links = list(shell.core.routing.links.values())

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import retried_for
-from corgi.base.records import read_batch
 from corgi.base.topics.filters import stored_filter
 from corgi.client.consume.partitions.units import AssignedUnit, UnitMessage, UnitState
 from corgi.client.core.progress import Progress
 from corgi.client.core.slices import KeyedSlices
 from corgi.client.core.subscriber import Start, Subscription
+from corgi.client.stored_batches import read_stored
 from corgi.client.transport.shell import Shell
 
 
@@ -88,7 +88,7 @@ class PartitionStream:
             return self._take_some(open_max)
         while self.subscription is not None and (delivery := self.subscription.take()) is not None:
             self._next = delivery.next_offset
-            messages = self._messages(read_batch(delivery.batch, checked=True, lenient=True), delivery.next_offset)
+            messages = self._messages(read_stored(*self.key, delivery.batch), delivery.next_offset)
             if messages:
                 return messages
         self._pass_hidden()
@@ -116,7 +116,7 @@ class PartitionStream:
                 if delivery is None:
                     self._pass_hidden()
                     break
-                stored = read_batch(delivery.batch, checked=True, lenient=True)
+                stored = read_stored(*self.key, delivery.batch)
                 self._rest.extend([one for one in stored if one.offset >= delivery.wanted])
                 self._next = delivery.next_offset
             records = [self._rest.popleft() for _ in range(min(capacity, len(self._rest)))]
