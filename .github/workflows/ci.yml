@@ -33,6 +33,7 @@ jobs:
         with:
           python-version: "3.15"
       - run: make long
+      - run: make eager
 
   # Tests whose programs the runner lacks are skipped, and listed at the end.
   integration:
