@@ -216,11 +216,11 @@ async def test_unstarted_messages_are_returned_and_started_ones_are_kept() -> No
     assert [message.offset for message in iter(source.take, None)] == [1, 2]
 
 
-def deliver_suspects(source: QueueSource, *failed_attempts: int) -> None:
-    offsets = tuple(range(len(failed_attempts)))
+def deliver_suspects(source: QueueSource, *crash_counts: int) -> None:
+    offsets = tuple(range(len(crash_counts)))
     message, payload = taken(0, *[b"key-%d" % offset for offset in offsets])
-    tries = tuple(enumerate(failed_attempts))
-    source.partitions[0].taken(msgspec.structs.replace(message, tries=tries, orphans=offsets), payload)
+    crashes = tuple((offset, times, 0) for offset, times in enumerate(crash_counts))
+    source.partitions[0].taken(msgspec.structs.replace(message, crashes=crashes, orphans=offsets), payload)
 
 
 def answer(shell: Any, reply: object) -> Any:
@@ -256,7 +256,6 @@ async def test_a_suspect_whose_lease_lapses_during_the_report_does_not_start() -
 
 
 async def test_a_suspect_that_crashed_twice_excludes_the_others_until_its_settlement_is_stored() -> None:
-    """These deliveries are those of an older node, so each failed attempt counts as a crash."""
     shell: Any = Shell()
     source = begin(shell)
     deliver_suspects(source, 2, 4, 1, 0)
