@@ -69,6 +69,15 @@ def test_prune_keeps_complete_backups(tmp_path, kinds, keep, kept):
     assert snapshots == [at + 1 for at in kept if kinds[at] != "x"]
 
 
+def test_prune_finishes_an_interrupted_prune_and_spares_a_running_backup(tmp_path):
+    pruned, _, running = write_backups(tmp_path, "ccc")
+    store = FolderStore(str(tmp_path))
+    for backup in (pruned, running):
+        store.delete(layout.manifest_name(backup))
+    assert succeeds("prune", tmp_path, "--keep", 1)["deleted"] == []
+    assert sorted(map(layout.cut_of, store.sizes(layout.GROUPS))) == [2, 3]
+
+
 @pytest.mark.parametrize("kinds", ["cb", "cx"])
 def test_prune_keeps_everything_while_the_newest_backup_is_damaged(tmp_path, kinds):
     write_backups(tmp_path, kinds)

@@ -10,7 +10,7 @@ import time
 from contextvars import ContextVar
 from typing import Any
 
-from celery import Celery
+from celery import Celery, group
 from celery.exceptions import Reject
 
 LONG_S = 900  # for timeouts that must not expire
@@ -38,6 +38,10 @@ def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> C
     @task()
     def echo(value: Any) -> Any:
         return value
+
+    @task(bind=True)
+    def spread(self: Any, count: int) -> Any:
+        return self.replace(group(echo.s(number) for number in range(count)))
 
     @task()
     def use_account(name: str) -> str:

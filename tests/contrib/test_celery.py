@@ -4,15 +4,18 @@ import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 from unittest import mock
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import celery_tasks
 import kombu
 import pytest
 from celery import Celery, chord, group
-from celery.exceptions import NotRegistered, TaskRevokedError, WorkerLostError
+from celery.exceptions import ChordError, NotRegistered, TaskRevokedError, WorkerLostError
 from celery_support import worker
 
 import corgi
@@ -22,6 +25,17 @@ from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
+
+DAY_S = 86_400
+UNUSUAL_OPTIONS = {
+    "eta in a zone": lambda: {"eta": datetime.now(ZoneInfo("America/Lima"))},
+    "eta before 1970": lambda: {"eta": datetime(1960, 1, 1, tzinfo=UTC)},
+    "distant expiry": lambda: {"expires": 8_000 * DAY_S},
+    "headers": lambda: {"headers": {"tenant": None, "ids": [1], "": "x"}},
+    "long id": lambda: {"task_id": f"order/é {uuid4()}" * 20},
+    "uuid as id": lambda: {"task_id": uuid4()},
+    "compression": lambda: {"compression": "zlib"},
+}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -270,3 +284,53 @@ async def test_a_user_with_the_documented_roles_runs_tasks_and_keeps_its_passwor
         await admin.users.add("shop", password="hunter2", publish=topics, consume=topics, groups="workers")
         await asyncio.to_thread(use, f"corgi://shop:hunter2@{broker.servers}")
         assert [letter.header("task") async for letter in admin.replay("celery.celery.dead.workers")] == [b"fail_late"]
+
+
+@pytest.mark.parametrize("option", UNUSUAL_OPTIONS)
+def test_task_with_an_unusual_option_runs(app: Celery, option: str) -> None:
+    value = [Decimal("1.10"), UUID(int=1), datetime(2030, 1, 1, tzinfo=UTC), b"\xff", 2**70]
+    assert app.tasks["echo"].apply_async([value], **UNUSUAL_OPTIONS[option]()).get(PATIENCE_S) == value
+
+
+def test_countdown_may_exceed_two_years(idle: Celery) -> None:
+    assert idle.tasks["echo"].apply_async([1], countdown=800 * DAY_S).state == "PENDING"
+    assert idle.control.purge() == 1
+
+
+def test_chords_with_unusual_members(app: Celery) -> None:
+    add, echo, fail = (app.tasks[name] for name in ("add", "echo", "fail"))
+    assert chord([], echo.s()).delay().get(PATIENCE_S) == []
+    assert chord([echo.s(1).set(ignore_result=True), echo.s(2)], echo.s()).delay().get(PATIENCE_S) == [1, 2]
+    spread = app.tasks["spread"]
+    assert chord([spread.s(2), spread.s(0), spread.s(1)], echo.s()).delay().get(PATIENCE_S) == [[0, 1], [], [0]]
+    with pytest.raises((ChordError, ValueError), match="no stock"):
+        chord([fail.s("no stock") | echo.s(), add.s(1, 1)], echo.s()).delay().get(PATIENCE_S)
+    with pytest.raises((ChordError, TaskRevokedError), match="expired"):
+        chord([echo.s(1).set(countdown=0.05, expires=0.01), echo.s(2)], echo.s()).delay().get(PATIENCE_S)
+
+
+def test_terminated_task_is_revoked_and_not_redelivered(app: Celery, servers: str, tmp_path: Path) -> None:
+    (tmp_path / "hold").touch()
+    result = app.tasks["note_late"].delay(str(tmp_path), "started")
+    eventually_sync(lambda: (tmp_path / "starts").exists() and (tmp_path / "starts").read_text())
+    result.revoke(terminate=True)
+    with pytest.raises(TaskRevokedError):
+        result.get(PATIENCE_S)
+    eventually_sync(lambda: finished_states(servers, "shared.celery", result.id))
+    assert (tmp_path / "starts").read_text() == "started\n"
+
+
+def test_worker_leaves_and_joins_a_queue_on_command(app: Celery) -> None:
+    def command(name: str) -> None:
+        assert getattr(app.control, name)("steered", destination=["one@test"], reply=True, timeout=PATIENCE_S)
+
+    echo = app.tasks["echo"]
+    command("add_consumer")
+    assert echo.apply_async([1], queue="steered").get(PATIENCE_S) == 1
+    command("cancel_consumer")
+    assert echo.delay(2).get(PATIENCE_S) == 2
+    waiting = echo.apply_async([3], queue="steered")
+    assert (echo.delay(4).get(PATIENCE_S), waiting.state) == (4, "PENDING")
+    command("add_consumer")
+    assert waiting.get(PATIENCE_S) == 3
+    command("cancel_consumer")

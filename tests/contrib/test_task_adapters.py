@@ -15,7 +15,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -145,6 +145,37 @@ def test_dramatiq_results_retries_and_dead_letters(capsys):
         runpy.run_path(str(EXAMPLES / "dramatiq_app.py"), run_name="__main__")
     assert capsys.readouterr().out == "2.0\n"
     assert failures("dramatiq.default", 2) == ([("dead", DIVISION), ("failed", DIVISION)], [DIVISION])
+
+
+def test_dramatiq_accepts_unusual_delays(servers):
+    actor = dramatiq_actor(lambda number: number, servers, "delays")
+    distant = actor.send_with_options(args=(0,), delay=timedelta(days=800))
+    messages = [actor.send_with_options(args=(1,), delay=delay) for delay in (timedelta(milliseconds=10), -5000.5)]
+    with dramatiq_worker(actor.broker):
+        assert [dramatiq_result(actor, message) for message in messages] == [1, 1]
+    with corgi.connect_sync() as mq:
+        assert mq.timers.list(f"delays.{distant.queue_name}").total == 1
+
+
+def test_dramatiq_stores_empty_results_and_replaces_that_of_a_resent_message(servers):
+    actor = dramatiq_actor(lambda value: value, servers, "resent")
+    with dramatiq_worker(actor.broker):
+        messages = [actor.send(value) for value in (0, None, "")]
+        assert [dramatiq_result(actor, message) for message in messages] == [0, None, ""]
+        actor.broker.enqueue(messages[0].copy(args=(2,)))
+        actor.broker.join(actor.queue_name, timeout=PATIENCE_MS)
+        assert dramatiq_result(actor, messages[0]) == 2
+
+
+def test_dramatiq_fails_a_message_beyond_its_age_limit(servers):
+    from dramatiq.middleware import AgeLimit
+    from dramatiq.results import ResultFailure
+
+    actor = dramatiq_actor(lambda: "ran", servers, "aged")
+    actor.broker.add_middleware(AgeLimit())
+    message = actor.send_with_options(delay=50, max_age=1)
+    with dramatiq_worker(actor.broker), pytest.raises(ResultFailure, match="age limit"):
+        dramatiq_result(actor, message)
 
 
 def test_dramatiq_fails_an_exhausted_message(servers):

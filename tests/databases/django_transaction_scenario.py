@@ -57,6 +57,29 @@ def nested(job: corgi.Context) -> None:
         job.sync.transaction("first", "default", book, "c")
 
 
+def book_with_a_failing_handler(database, name) -> str:
+    transaction.on_commit(lambda: 1 / 0)
+    return book(database, name)
+
+
+def book_and_roll_back(database, name) -> str:
+    book(database, name)
+    transaction.set_rollback(True)  # as Django does for an error that the work catches
+    return name
+
+
+@app.job()
+def failing_handler(job: corgi.Context) -> str:
+    with suppress(ZeroDivisionError):
+        return job.sync.transaction("first", "default", book_with_a_failing_handler, "d")
+    return "compensated"
+
+
+@app.job(attempts=1)
+def rolled_back(job: corgi.Context) -> str:
+    return job.sync.transaction("first", "default", book_and_roll_back, "e")
+
+
 async def exit_before_the_journal(flow, *entries, update=Flow.update, **options):
     if entries:
         os._exit(7)
@@ -71,6 +94,7 @@ async def run_until_killed():
 
 async def finish():
     jobs = [await order.submit(dedup_id="order"), await order_async.submit(), await nested.submit()]
+    jobs += [await failing_handler.submit(), await rolled_back.submit()]
     stop = asyncio.Event()
     worker = asyncio.create_task(app.run(stop=stop))
     outcomes = await asyncio.gather(*[job.result() for job in jobs], return_exceptions=True)
@@ -78,6 +102,8 @@ async def finish():
     await worker
     assert outcomes[:2] == ["a", "b"], outcomes
     assert "already has a transaction" in outcomes[2].error
+    assert outcomes[3] == "d", outcomes
+    assert isinstance(outcomes[4], corgi.JobFailed), outcomes
 
 
 if __name__ == "__main__":
@@ -90,5 +116,5 @@ if __name__ == "__main__":
         assert os.waitstatus_to_exitcode(os.wait()[1]) == 7
         assert query("SELECT name FROM seats") == ["a"]
     asyncio.run(finish())
-    assert sorted(query("SELECT name FROM seats")) == ["a", "b"]
+    assert sorted(query("SELECT name FROM seats")) == ["a", "b", "d"]
     assert query("SELECT id FROM corgi_stored_outbox") == []

@@ -277,6 +277,14 @@ def test_pending_offset_does_not_reach_a_new_topic_of_the_same_name(client):
     assert client.fetch(stable=True) == -1
 
 
+@pytest.mark.parametrize("join", ["join", "join_848"])
+def test_member_commits_for_a_topic_outside_its_subscription(client, join):
+    member = getattr(client, join)()
+    client.topic += "-other"
+    client.create_topic(1)
+    assert both(client, member) == (OK, OK)
+
+
 def test_deleting_the_last_offset_of_a_group_without_members(client):
     client.commit(1)
     assert (client.delete(1), client.delete(), client.delete()) == (OK, OK, OK)

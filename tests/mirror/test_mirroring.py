@@ -266,6 +266,15 @@ async def test_a_consumer_continues_where_it_was(world: MirrorFixture, group: st
         assert (await consumer.getone()).offset == 4
 
 
+async def test_offset_of_an_emptied_partition_is_copied(world: MirrorFixture, group: str) -> None:
+    await world.fill("t", 3)
+    await world.commit(group, 3)
+    await world.source.topics.trim("t", before="latest")
+    async with world.mirror():
+        await world.has_offsets(group, {0: 3})
+        await world.caught_up("t")
+
+
 async def test_only_selected_groups_are_copied(standby: MirrorFixture) -> None:
     await standby.fill("t", 2)
     for group in ("wanted", "other"):

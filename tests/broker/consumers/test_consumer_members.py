@@ -28,6 +28,7 @@ from corgi.broker.consumers.consumer_members import (
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
 from corgi.wire import group_messages as g
+from corgi.wire.messages import AlterTopic
 from coroutines import start, without_error
 from effort import cases
 from fake_connection import Connection
@@ -68,6 +69,7 @@ class KafkaMember:
         self.world = world
         self.name = name
         self.instance = instance
+        self.topics = ("t",)
         self.busy = False
         self.epoch = JOINS
         self.held: dict[int, int] = {}
@@ -85,7 +87,14 @@ class KafkaMember:
         joins = epoch == JOINS
         owned = [(self.world.topic, partition) for partition in self.held] if joins or self.changed else None
         beat = ConsumerHeartbeat(
-            self.name, epoch, self.instance, 60_000 if joins else -1, ("t",) if joins else None, owned, "client", "host"
+            self.name,
+            epoch,
+            self.instance,
+            60_000 if joins else -1,
+            self.topics if joins else None,
+            owned,
+            "client",
+            "host",
         )
         told = self._at_coordinator(lambda node, done: self._heartbeat(node, beat, done))
         if told is None or lost or epoch < JOINS:
@@ -427,6 +436,31 @@ def test_static_member_continues_after_a_restart(world: ConsumerFixture) -> None
     heir = KafkaMember(world, "heir", "i")
     rounds(3, heir, other)
     assert set(heir.held) == held
+
+
+def test_static_member_returns_to_a_topic_that_has_grown(world: ConsumerFixture) -> None:
+    old, other = KafkaMember(world, "old", "i"), KafkaMember(world, "other")
+    rounds(5, old, other)
+    old.beat(PAUSES)
+    assert not world.call(world.any(), AlterTopic("t", partitions=PARTITIONS + 2)).error
+    rounds(2, other)
+    successor = KafkaMember(world, "successor", "i")
+    rounds(5, successor, other)
+    assert sorted([*successor.held, *other.held]) == list(range(PARTITIONS + 2))
+    assert len(successor.held) == len(other.held)
+
+
+def test_static_member_returns_with_another_subscription(world: ConsumerFixture) -> None:
+    world.cluster.create_topic("refunds", 1, run_s=0.5)
+    old, other = KafkaMember(world, "old", "i"), KafkaMember(world, "other")
+    rounds(5, old, other)
+    old.beat(PAUSES)
+    successor = KafkaMember(world, "successor", "i")
+    successor.topics = ("refunds",)
+    for _ in range(5):
+        successor.beat()
+        other.beat()
+    assert (len(successor.held), len(other.held)) == (1, PARTITIONS)
 
 
 def test_kinds_do_not_mix_but_an_empty_group_may_change_its_kind(world: ConsumerFixture) -> None:

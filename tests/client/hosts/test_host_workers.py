@@ -66,6 +66,11 @@ def test_own_executor_replaces_djangos_connections_only_for_jobs(servers, name, 
     assert outcomes == [["own_0", "own_0", True]] * 2
 
 
+def test_branches_close_their_connections_of_django(servers, name, tmp_path, monkeypatch):
+    monkeypatch.setenv("DATABASE", str(tmp_path / "shop.db"))
+    assert output_of("django_branches.py", servers, name) == {"used": 3, "open": 0}
+
+
 def test_steps_and_branches_have_djangos_time_zone_and_language(servers, name):
     assert output_of("django_locales.py", servers, name) == [*["Asia/Tokyo de"] * 4, "UTC de"]
 

@@ -1,4 +1,4 @@
-"""``publish_many`` stores an item as it was when its generator yielded it."""
+"""A message is stored as it was when the caller passed it, or when its generator yielded it."""
 
 import pytest
 
@@ -43,3 +43,30 @@ async def test_generator_may_reuse_an_object(virtual_cluster, mq, reused):
     await mq.topics.create("t", partitions=1)
     await mq.publish_many("t", ITEMS[reused]())
     assert [one.value or one.key or one.header("n") async for one in mq.replay("t")] == VALUES
+
+
+async def test_caller_may_reuse_a_buffer_and_headers_after_each_call(mq):
+    buffer, headers = bytearray(1), {}
+
+    def publish_all(publish):
+        for value in VALUES:
+            buffer[:] = headers["n"] = value
+            publish("t", buffer, headers=headers)
+
+    await mq.topics.create("t", partitions=1)
+    publish_all(mq.publish_nowait)
+    async with mq.atomic() as tx:
+        publish_all(tx.publish)
+    assert [(one.value, one.header("n")) async for one in mq.replay("t")] == [(value, value) for value in VALUES] * 2
+
+
+async def test_generator_may_reuse_a_typed_value(mq):
+    def versions():
+        product = {}
+        for product["version"] in range(3):
+            yield product
+
+    await mq.topics.create("t", partitions=1)
+    products = mq.topic("t", dict[str, int])
+    await products.publish_many(versions())
+    assert [one.value["version"] async for one in products.replay()] == [0, 1, 2]
