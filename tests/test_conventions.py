@@ -21,7 +21,7 @@ from corgi.base import levels
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "corgi"
 TOP_LEVEL = (
-    ".ci", ".github", "benchmarks", "deploy", "docs", "examples", "packaging", "src", "tests", "tools", "trials",
+    ".ci", ".github", "benchmarks", "deploy", "docs", "examples", "packaging", "src", "tests", "tools",
     ".*ignore", "Makefile", "*.lock", "*.md", "*.toml", "requirements*.txt",
 )  # fmt: skip
 
