@@ -177,6 +177,38 @@ async def test_handlers_that_block_after_a_wait_start_one_by_one(mq, virtual_clu
     assert max(counts) <= 2
 
 
+async def test_other_work_on_the_loop_does_not_limit_the_concurrency(mq, virtual_cluster):
+    await fill(mq, "t", ["quick"] * 200)
+    running, counts = set(), []
+
+    async def handle(message):
+        running.add(message.offset)
+        counts.append(len(running))
+        await asyncio.sleep(0.2)
+        running.remove(message.offset)
+
+    run = asyncio.create_task(mq.run(handle, "t", group="g", concurrency=64, until_idle=True))
+    while not run.done():
+        virtual_cluster.stall(0.012)
+        await asyncio.sleep(0)
+    assert (run.result().handled, max(counts)) == (200, 64)
+
+
+async def test_task_factory_that_drops_eager_start_ends_the_run(mq):
+    await fill(mq, "t", ["quick"] * 10)
+    loop, started = asyncio.get_running_loop(), []
+    factory = loop.get_task_factory()
+    loop.set_task_factory(lambda loop, work, **options: factory(loop, work, **options | {"eager_start": False}))
+
+    async def handle(message):
+        started.append(message.offset)
+        await asyncio.sleep(1)
+
+    with pytest.raises(corgi.CorgiError, match="ignores eager_start"):
+        await mq.run(handle, "t", group="g", concurrency=2, until_idle=True)
+    assert len(started) <= 2
+
+
 @pytest.mark.parametrize(("keys", "calls_max"), [(0, 9.5), (500, 10.3)])
 async def test_calls_per_quick_job(mq, keys, calls_max):
     jobs, calls = 4_000, 0

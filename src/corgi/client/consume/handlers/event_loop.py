@@ -19,7 +19,7 @@ ADMITTED_MAX = 1 << 14  # more than any run has slots
 COMPUTING_S = 0.050  # handlers that do not yield for this long, one after another, are taken to compute
 BLOCKED_S = 1.0  # a handler that does not yield for this long is reported
 WARNING_INTERVAL_S = 10.0
-ENDED = object()  # in place of what a coroutine awaits next
+ENDED = sentinel("ENDED")  # in place of what a coroutine awaits next
 REMEMBERED_SESSIONS = 5  # session timeouts for which a blocking attempt is remembered
 
 
@@ -29,19 +29,22 @@ class StartGate:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.open_until = -inf
         self._clock = clock
-        self._admitted = 1
+        self._admitted = 0
 
-    def open(self) -> int:
+    def open(self, used_s: float, *, was_idle: bool) -> int:
         """Return how many handlers may be left waiting in this iteration. Each might block when it resumes.
 
-        The number doubles while the iterations are short. After a long one, it is 0 once, so that the loop first reads
-        its sockets and runs its timers.
+        ``used_s`` is the time for which this run's handlers have occupied the loop since the last call. Other work on
+        the loop does not count. The number doubles while that time is short. Otherwise it is 0 once, so that the loop
+        first reads its sockets and runs its timers. It begins at 1 again after a pause without messages.
         """
         now = self._clock()
-        if not self._admitted:
+        if used_s > ITERATION_S and self._admitted:
+            self._admitted = 0
+        elif not self._admitted or (was_idle and now > self.open_until):
             self._admitted = 1
         else:
-            self._admitted = 0 if now > self.open_until else min(2 * self._admitted, ADMITTED_MAX)
+            self._admitted = min(2 * self._admitted, ADMITTED_MAX)
         self.open_until = now + ITERATION_S
         return self._admitted
 
@@ -87,6 +90,12 @@ class BlockingMonitor:
         self._warned_at = -inf
         self._blocked_until = -inf
         self._computes_until = -inf
+        self._used_s = 0.0
+
+    def take_used_s(self) -> float:
+        """Return for how long the handlers have occupied the loop since the last call."""
+        used_s, self._used_s = self._used_s, 0.0
+        return used_s
 
     @property
     def computes(self) -> bool:
@@ -117,8 +126,10 @@ class BlockingMonitor:
     def check(self, attempt: Observed) -> None:
         """Record an attempt that has occupied the event loop for over ``threshold_s``."""
         now = self._clock()
-        if now - attempt.checked_at > self.threshold_s:
-            self.blocked(attempt.messages, now - attempt.checked_at)
+        step_s = now - attempt.checked_at
+        self._used_s += step_s
+        if step_s > self.threshold_s:
+            self.blocked(attempt.messages, step_s)
         attempt.checked_at = now
 
     def blocked(self, messages: Sequence[Delivered[Any]], duration_s: float) -> None:

@@ -22,7 +22,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.job_ids import hiding_token
 from corgi.client.values.supplements import supplement_of, with_supplement
 
-_NOT_STARTED = object()  # the return value of a request whose caller has stopped waiting
+_NOT_STARTED = sentinel("_NOT_STARTED")  # the return value of a request whose caller has stopped waiting
 
 
 class JobResults:

@@ -18,6 +18,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import NamedTuple, Protocol, final
 
+from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import BlockingDelivered, Delivered
 from corgi.client.consume.handlers.attempt import Attempt, Messages, Terms
 from corgi.client.consume.handlers.event_loop import ENDED, StartGate
@@ -34,6 +35,7 @@ type Handler[V] = Callable[[Delivered[V]], object] | Callable[[Delivered[V], Res
 type BlockingHandler[V] = Callable[[BlockingDelivered[V]], object] | Callable[[BlockingDelivered[V], Results], object]
 type Starts = Callable[[float], Iterator[Messages]]
 
+_NOT_EAGER = "the event loop's task factory ignores eager_start, so no limit on concurrency would hold"
 CANCEL_AGAIN_S = 1.0  # at shutdown, for handlers that keep running after a cancellation
 
 
@@ -192,7 +194,7 @@ class Runner:
     def _start_attempts(self) -> bool:
         """Start as many attempts as the slots and the gate allow. Return whether the source has run out."""
         slots, shutdown, gate = self._slots, self._shutdown, self._gate
-        admitted = gate.open()
+        admitted = gate.open(self._monitor.take_used_s(), was_idle=self._is_starved)
         if not admitted or slots.free <= 0:
             return False
         free_min, has_sentry, now = max(slots.free - admitted, 0), sentry.is_initialized(), self._clock()
@@ -201,7 +203,9 @@ class Runner:
             attempt = Attempt(self._terms, messages, now)
             self._attempts[attempt] = None
             work = sentry.in_own_scope(self._attempt(attempt), messages[0]) if has_sentry else self._attempt(attempt)
-            _ = start_task(work, context=self._new_context(), eager=True, loop=self._loop)
+            task = start_task(work, context=self._new_context(), eager=True, loop=self._loop)
+            if not task.done() and attempt.task is None:
+                raise CorgiError("invalid-argument", _NOT_EAGER, hint="let it pass on all its keyword arguments")
             now = attempt.checked_at
             if slots.free <= free_min or now > gate.open_until or shutdown.has_begun:
                 return False
