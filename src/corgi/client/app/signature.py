@@ -1,6 +1,7 @@
 """The argument and the result of a function, as its annotations declare them."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import Any, get_args, get_type_hints
@@ -41,7 +42,7 @@ class Signature:
         self._name = name
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise CorgiError("invalid-argument", f"{name} is a generator", hint="return a value instead of yielding it")
-        self._signature = inspect.signature(function)
+        self._signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
         hints = self._hints(function, scope)
         parameters = list(self._signature.parameters.values())
         self.context_name = ""

@@ -6,6 +6,7 @@ import inspect
 import logging
 import os
 import sys
+from annotationlib import Format
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -46,7 +47,7 @@ def function_of(found: Any, plan: Plan) -> Function:
     if plan.only is not None or plan.concurrency is not None:
         raise CorgiError("invalid-argument", f"--only and --concurrency need a corgi.App, which {path} is not")
     try:
-        inspect.signature(found, follow_wrapped=False).bind("mq")
+        inspect.signature(found, follow_wrapped=False, annotation_format=Format.FORWARDREF).bind("mq")
     except TypeError, ValueError:
         text = f"{path} is not a function of one argument"
         raise CorgiError("invalid-argument", text, hint="it receives the client: async def serve(mq): ...") from None

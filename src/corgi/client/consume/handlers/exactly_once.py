@@ -1,6 +1,7 @@
 """The ``ResultStore`` of ``semantics="exactly_once"``, for the messages that a handler publishes and returns."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -53,7 +54,7 @@ class ExactlyOnce:
 def _takes_results(handler: Callable[..., Any]) -> bool:
     """Return whether the handler has a second required parameter, for ``tx``."""
     try:
-        parameters = inspect.signature(handler).parameters.values()
+        parameters = inspect.signature(handler, annotation_format=Format.FORWARDREF).parameters.values()
     except TypeError, ValueError:
         return False
     kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
