@@ -19,7 +19,6 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done, stderr_console
 from corgi.cli.terminal import format_duration, one_line, plural, say
-from corgi.client.tasks import start_task
 lazy from corgi.base.cluster.address import parse_address
 lazy from corgi.base.mirroring.mirrors import CORGI_SCHEMES
 lazy from corgi.cli.copies.mirror_report import print_report
@@ -28,6 +27,7 @@ lazy from corgi.client.admin import mirrors
 lazy from corgi.client.admin.mirrors import MirroredTopic, frozen_topics
 lazy from corgi.client.arguments import seconds_in
 lazy from corgi.client.corgi import Corgi
+lazy from corgi.client.tasks import start_task
 lazy from corgi.client.transport.endpoint import TLS
 lazy from corgi.client.transport.password_file import PasswordFile
 lazy from corgi.client.transport.token_sources import ClientCredentials, CredentialsInFile, TokenFile, TokenSource

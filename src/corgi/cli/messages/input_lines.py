@@ -7,8 +7,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX
 from corgi.cli.messages.input_csv import ColumnKeys, CsvFormat, join_rows, line_error, skip_titles
 from corgi.cli.messages.input_files import CHUNK_BYTES, open_source
-from corgi.cli.messages.input_json import FieldKeys, is_json
 from corgi.cli.terminal import say
+lazy from corgi.cli.messages.input_json import FieldKeys, is_json
 
 Record = tuple[bytes | None, bytes]  # key, value
 KeyOf = Callable[[bytes], Record | None]

@@ -23,7 +23,6 @@ from corgi.cli.messages.input_files import STDIN, check_encoding, unreadable
 from corgi.cli.messages.input_lines import KeyOf, key_reader, read_chunks
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import plural, say
-from corgi.client.tasks import start_task
 lazy from corgi.base.topics.topic_settings import ParsedSettings
 lazy from corgi.client.arguments import seconds, topic_name
 lazy from corgi.client.corgi import Corgi
@@ -33,6 +32,7 @@ lazy from corgi.client.publish.job_options import job_headers
 lazy from corgi.client.publish.once import Fields, Once, publish_in_order
 lazy from corgi.client.publish.receipts import PendingReceipt
 lazy from corgi.client.publish.timers import Timer
+lazy from corgi.client.tasks import start_task
 lazy from corgi.client.trace_context import with_current_trace
 lazy from corgi.client.transport.requests import route_of
 

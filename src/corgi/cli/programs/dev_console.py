@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from corgi.base.cluster.address import LOOPBACK, Address
 from corgi.base.errors import CorgiError
 from corgi.cli.terminal import say
-from corgi.client.tasks import start_task
 from corgi.gateway.options import GATEWAY_PORT, GatewayOptions
 from corgi.server.exposure import Exposure
 lazy from corgi.cli.programs.demo_traffic import run_demo
+lazy from corgi.client.tasks import start_task
 lazy from corgi.gateway.serving import prepare_process, serve
 
 STOP_S = 3.0
