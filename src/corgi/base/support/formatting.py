@@ -28,4 +28,8 @@ def printable(text: str) -> str:
     """Escape control characters in untrusted text, so that it cannot rewrite the terminal."""
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() or c == "\n" else f"\\x{ord(c):02x}" for c in text)
+    return "".join(c if c.isprintable() or c == "\n" else _escaped(c) for c in text)
+
+
+def _escaped(character: str) -> str:
+    return f"\\x{ord(character):02x}" if character <= "\xff" else character.encode("unicode_escape").decode()

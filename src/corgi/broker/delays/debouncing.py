@@ -47,7 +47,7 @@ from corgi.wire.debounce_messages import DEFAULT_NAME, SubmitDebounced, SubmitDe
 
 _OWN_HEADERS = (job_results.TOKEN, DEBOUNCED_SINCE)
 _UNSPECIFIC = (
-    "a debounced job with an argument needs a key or a timer_id, or it would replace jobs with other arguments; "
+    "a debounced job with an argument, even a default one, needs a key or a timer_id, or it would replace others; "
     'pass what the job is about, as in key="customer-17"'
 )
 
