@@ -17,7 +17,7 @@ import pytest
 
 from corgi import connect_sync
 from corgi.base.errors import CorgiError
-from corgi.cli.programs import demo_traffic, dev_console
+from corgi.cli.programs import dev_console
 from corgi.cli.programs.dev import _start
 from corgi.server import local
 from corgi.server.local import LocalOptions
@@ -253,7 +253,7 @@ def test_only_default_ports_in_use_are_replaced(
                 if port in taken:
                     raise CorgiError("port-in-use", f"port {port} is taken")
 
-    monkeypatch.setattr(local, "LocalCluster", Cluster)
+    monkeypatch.setattr("corgi.cli.programs.dev.LocalCluster", Cluster)
     options = LocalOptions(folder=Path("nowhere"), nodes=3, port=asked[0] or 0, kafka_port=asked[1] or 0)
     if given is None:
         with pytest.raises(CorgiError, match="9092"):
@@ -290,9 +290,11 @@ def test_a_failure_of_the_demo_leaves_the_console_running(monkeypatch: pytest.Mo
         lines.append(line)
         reported.set()
 
-    monkeypatch.setattr(demo_traffic, "run_demo", fail)
+    monkeypatch.setattr("corgi.cli.programs.dev_console.run_demo", fail)
     monkeypatch.setattr(dev_console, "say", say)
-    monkeypatch.setattr("corgi.gateway.serving.prepare_process", lambda: None)  # other tests share this process
+    monkeypatch.setattr(
+        "corgi.cli.programs.dev_console.prepare_process", lambda: None
+    )  # other tests share this process
     with dev("--nodes", 1) as (process, cluster):
         with dev_console.console(cluster["native"], 0, demo=True) as address:
             assert reported.wait(PATIENCE_S)

@@ -171,7 +171,10 @@ async def check_each_way(world, **expected):
 def slow_responses(monkeypatch):
     """Charge each request of this process SLOW_S against its deadline, instead of waiting that long."""
     handler = http_deadline.DeadlineHandler
-    monkeypatch.setattr(http_deadline, "DeadlineHandler", lambda deadline, ca_file: handler(deadline - SLOW_S, ca_file))
+    monkeypatch.setattr(
+        "corgi.client.transport.provider_http.DeadlineHandler",
+        lambda deadline, ca_file: handler(deadline - SLOW_S, ca_file),
+    )
 
 
 def download_keys(world, **settings):

@@ -41,7 +41,7 @@ STATE_TREATMENTS: dict[type, dict[str, StateTreatment]] = {
         **dict.fromkeys(("producer_names", "transaction_records"), OF_CLUSTER),
         **dict.fromkeys(("leader_node", "leader_ballot", "replica_set", "nodes", "windows", "store"), OF_NODES),
         **dict.fromkeys(("open_partitions", "append_time_topics", "tiered_topics"), DERIVED),
-        **dict.fromkeys(("_moved", "_opened", "_topic_changes", "_undo", "before_change", "dropped"), LOCAL),
+        **dict.fromkeys(("_moved", "_opened", "_topic_changes", "_undo", "_views", "before_change", "dropped"), LOCAL),
         **dict.fromkeys(("eventful", "stored", "was_change", "work"), LOCAL),
         "epoch": OF_CLUSTER._replace(backup="raised, to fence old clients"),
         "backups": OF_CLUSTER._replace(backup="restored, with retention and timers paused"),

@@ -25,8 +25,8 @@ import pytest
 # The shells, and parts of coreutils, grep and sed, for the commands in the manual.
 BASE_PROGRAMS = (
     "basename", "bash", "cat", "chmod", "cp", "cut", "date", "dirname", "echo", "env", "false", "grep", "head", "ls",
-    "mkdir", "mktemp", "mv", "printf", "rm", "sed", "seq", "sh", "sleep", "sort", "tail", "tee", "timeout", "touch",
-    "tr", "true", "uname", "wc",
+    "mkdir", "mktemp", "mv", "nice", "printf", "rm", "sed", "seq", "sh", "sleep", "sort", "tail", "tee", "timeout",
+    "touch", "tr", "true", "uname", "wc",
 )  # fmt: skip
 USED_BY_PYTHON = ("ldconfig",)  # for ctypes.util.find_library
 USER_SETTINGS = re.compile(

@@ -1,5 +1,6 @@
 """The synchronous API has the methods and signatures of the asynchronous one."""
 
+import annotationlib
 import inspect
 from typing import Any, Unpack, get_args, get_origin, get_overloads
 
@@ -48,7 +49,8 @@ def parameters(function: Any) -> tuple[list[str], dict[str, object]]:
     for variant in (*get_overloads(function), function):
         for name, parameter in inspect.signature(variant).parameters.items():
             if parameter.kind is parameter.VAR_KEYWORD:
-                annotation = eval(parameter.annotation, inspect.unwrap(variant).__globals__)  # noqa: S307 - our own source
+                text = annotationlib.get_annotations(variant, format=annotationlib.Format.STRING)[name]
+                annotation = eval(text, inspect.unwrap(variant).__globals__)  # noqa: S307 - our own source
                 if get_origin(annotation) is Unpack:
                     defaults = dict.fromkeys(get_args(annotation)[0].__annotations__, ANY_DEFAULT) | defaults
             elif variant is function:

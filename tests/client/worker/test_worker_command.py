@@ -10,7 +10,6 @@ from worker_plans import plan
 from corgi import CorgiError
 from corgi.cli.main import main
 from corgi.client.transport.command_options import selected_settings
-from corgi.client.worker import supervisor
 from corgi.client.worker.loading import find, function_of, is_async
 from corgi.client.worker.sources import SourceFiles
 
@@ -28,7 +27,7 @@ app = App()
 def calls(monkeypatch):
     """The arguments of each start of the supervisor."""
     calls = []
-    monkeypatch.setattr(supervisor, "supervise", lambda *arguments: calls.append(arguments) or 0)
+    monkeypatch.setattr("corgi.client.worker.command.supervise", lambda *arguments: calls.append(arguments) or 0)
     return calls
 
 
