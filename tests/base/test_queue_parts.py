@@ -14,14 +14,7 @@ from corgi.base.ids import TopicId
 from corgi.base.jobs import job_results
 from corgi.base.topics import part_names
 from corgi.base.topics.part_names import dead_topic, retry_topic
-from corgi.base.topics.queue_parts import (
-    TREATMENTS,
-    ExistingParts,
-    PartRole,
-    QueuePart,
-    Treatment,
-    parts_of_topic,
-)
+from corgi.base.topics.queue_parts import TREATMENTS, ExistingParts, PartRole, QueuePart, Treatment, parts_of_topic
 from corgi.client.consume.patterns import TopicSelection
 from corgi.mirror.plan import Selection
 from corgi.wire.messages import TopicInfo

@@ -3,16 +3,7 @@
 import asyncio
 
 import pytest
-from object_support import (  # noqa: F401 - two are fixtures
-    OBJECT_BYTES,
-    connected_client,
-    history,
-    nodes,
-    place,
-    publish,
-    referenced,
-    shared_bucket,
-)
+from object_support import OBJECT_BYTES, connected_client, history, nodes, place, publish, referenced, shared_bucket  # noqa: F401 - two are fixtures
 
 from corgi.base.limits import CLOCK_STEP_MS
 from corgi.client.admin.health import check_health

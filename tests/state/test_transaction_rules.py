@@ -16,11 +16,7 @@ from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, Offset, TopicId
 from corgi.base.records import decode_batch
 from corgi.core.state.atomic.partition_transactions import Aborted
 from corgi.core.state.atomic.transaction_records import encode_record
-from corgi.core.state.atomic.transaction_rules import (
-    StagedCheckpoint,
-    control_batch,
-    encode_marker,
-)
+from corgi.core.state.atomic.transaction_rules import StagedCheckpoint, control_batch, encode_marker
 from corgi.core.state.commands import (
     Owner,
     encode_feature_level,

@@ -5,10 +5,7 @@ from state_values import TOPIC, Driver, batch
 from corgi.base.cluster.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.core.state.atomic.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
-from corgi.core.state.commands import (
-    Owner,
-    encode_owner,
-)
+from corgi.core.state.commands import Owner, encode_owner
 from corgi.core.state.consumers.cursors import CursorKey
 
 PID = 700

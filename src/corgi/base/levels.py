@@ -117,27 +117,19 @@ OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 # Level 10, release 0.10.0
 
 # Level 11, release 0.11.0
-SEARCHED_SENDS = Level(11)  # every node lets a publisher search for a send ID
 EXPIRING_PASSWORDS = Level(11)  # an old password expires
 PROMISED_RESETS = Level(11)  # a reset that has begun in a topic is completed although that is frozen
-CONFIRMED_TOKENS = Level(11)  # an operator can confirm the tokens of a restored backup
 AWAITED_WORKERS = Level(11)  # cleanup commands in a topic of the kind "tasks" are checked against every started group
 SEPARATE_CONSUMERS = Level(11)  # a consumer group cannot start both queue workers and subscribers in a partition
 FLOW_DECISIONS = Level(11)  # a journal has the failures and cancellations that a function has seen
 DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
-DEBOUNCED_JOBS = Level(11)  # a named timer can be replaced by one with the same job's token
-SCHEDULED_TOKENS = Level(11)  # the run of a schedule has a job's token, if its topic has results
 KEYED_TIMER_NAMES = Level(11)  # the name of a timer applies to one message key
-JOB_NAMES = Level(11)  # the steps of a topic include the names of its jobs
 NOTED_ENDINGS = Level(11)  # a trace note can say that a job is continued, has expired or was revoked
-WAITING_JOBS = Level(11)  # a node can query another for the waiting jobs of a consumer group
 BATCH_DIGESTS = Level(11)  # a producer's batch is a duplicate only if a digest of its records agrees too
 CHECKED_TOMBSTONES = Level(11)  # compaction keeps a tombstone while another partition holds its key
-RELAYED_READS = Level(11)  # a node reads a Paxos group that it does not host, for a Kafka client
 GATHERED_ENTRIES = Level(11)  # concurrent publishes share a batch, and a command can have several entries
 KEY_LIMITS = Level(11)  # a key can have limits of its own
 SWEEPING_TICKS = Level(11)  # a tick can free expired deduplication IDs
-STARTED_GROUPS = Level(11)  # nodes query which consumer groups have started a topic
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

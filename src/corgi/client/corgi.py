@@ -18,11 +18,7 @@ from corgi.client.admin.nodes import Nodes
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.schedules import Schedules
 from corgi.client.admin.users import Identity, Tokens, Users, whoami
-from corgi.client.arguments import (
-    Compression,
-    Duration,
-    seconds,
-)
+from corgi.client.arguments import Compression, Duration, seconds
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.timed import Leases
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions

@@ -5,16 +5,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from typing import Any, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import (
-    Acks,
-    Duration,
-    Headers,
-    Read,
-    StartAt,
-    Time,
-    start_at,
-    topic_name,
-)
+from corgi.client.arguments import Acks, Duration, Headers, Read, StartAt, Time, start_at, topic_name
 from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.defaults import BATCH, BATCH_CONCURRENCY, BATCH_WAIT, CONCURRENCY, READ

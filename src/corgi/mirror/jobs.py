@@ -23,12 +23,7 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.mirroring import job_state
-from corgi.base.mirroring.job_state import (
-    CopiedSchedule,
-    CopiedTimer,
-    GroupControls,
-    Item,
-)
+from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item
 from corgi.base.mirroring.mirrors import Results
 from corgi.mirror.cuts import Cut, CutMessages, CutRequests
 from corgi.mirror.job_access import Pair, denied_topics, has_copied_jobs

@@ -27,13 +27,7 @@ from corgi.server.config import UNSAFE_PHRASE
 from corgi.server.example import new_cluster_id
 from corgi.server.exposure import Exposure
 from corgi.server.joining import join
-from corgi.server.local_node import (
-    STOP_TIMEOUT_S,
-    LocalNode,
-    close_pipes,
-    restarted_pid,
-    wait_until_ready,
-)
+from corgi.server.local_node import STOP_TIMEOUT_S, LocalNode, close_pipes, restarted_pid, wait_until_ready
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 from corgi.server.reachability import was_removed
 from corgi.server.runtime import platform

@@ -11,17 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from corgi.base.auth.access import (
-    ANONYMOUS,
-    ANY_NAME,
-    ANYBODY,
-    CLUSTER_NAME,
-    OPERATIONS,
-    Access,
-    Kind,
-    Operation,
-    Rule,
-)
+from corgi.base.auth.access import ANONYMOUS, ANY_NAME, ANYBODY, CLUSTER_NAME, OPERATIONS, Access, Kind, Operation, Rule
 from corgi.base.auth.credentials import MECHANISMS, PLAIN, Credential, new_credentials, parse_credential
 from corgi.base.auth.directory import UserRecord
 from corgi.base.auth.providers import Provider

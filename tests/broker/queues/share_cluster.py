@@ -5,13 +5,7 @@ from collections.abc import Sequence
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch
-from corgi.broker.queues.shares.sessions import (
-    RENEW,
-    Acknowledgements,
-    RequestedPartition,
-    SharePart,
-    ShareRequest,
-)
+from corgi.broker.queues.shares.sessions import RENEW, Acknowledgements, RequestedPartition, SharePart, ShareRequest
 from corgi.core.state.queues.settled import Settled
 from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.wire.messages import CreateTopic, Produce

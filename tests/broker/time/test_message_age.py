@@ -1,17 +1,7 @@
 """Retention by age while clocks are wrong."""
 
 import pytest
-from clock_world import (
-    DAY_MS,
-    WEEK_MS,
-    YEAR_MS,
-    ahead_ms,
-    cluster_of,
-    held,
-    pass_time,
-    put,
-    set_clock,
-)
+from clock_world import DAY_MS, WEEK_MS, YEAR_MS, ahead_ms, cluster_of, held, pass_time, put, set_clock
 
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX
 

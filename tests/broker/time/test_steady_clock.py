@@ -1,10 +1,6 @@
 """The confirmation of forward steps."""
 
-from clock_world import (
-    HOLD_MS,
-    HOUR_MS,
-    YEAR_MS,
-)
+from clock_world import HOLD_MS, HOUR_MS, YEAR_MS
 
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.broker.time.steady_clock import SteadyClock

@@ -6,10 +6,7 @@ from functools import partial
 from itertools import count
 
 import pytest
-from several_writes import (
-    CALLS,
-    code_of,
-)
+from several_writes import CALLS, code_of
 
 import corgi
 from corgi.base.cluster.command import CommandKind

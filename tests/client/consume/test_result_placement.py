@@ -13,14 +13,7 @@ from corgi.client.transport.requests import ask_for, route_of
 from corgi.core.state.metadata.topics import Topics
 from corgi.wire.messages import CreateTopic, TopicReply
 from corgi.wire.transaction_messages import Acknowledgement
-from queue_transaction_support import (
-    GROUP,
-    OpenTransaction,
-    create_placed,
-    ready,
-    run_until_drained,
-    take_all,
-)
+from queue_transaction_support import GROUP, OpenTransaction, create_placed, ready, run_until_drained, take_all
 
 pytestmark = pytest.mark.long
 

@@ -20,15 +20,7 @@ from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, ConsumerGroup, KafkaHeartbeat, Transfer
 from corgi.broker.consumers.mixing import check_mix, finished_ahead
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
-from corgi.broker.consumers.queries import (
-    CURSORS,
-    OPEN,
-    SETTLED,
-    CursorsOf,
-    GroupProgress,
-    Partition,
-    Partitions,
-)
+from corgi.broker.consumers.queries import CURSORS, OPEN, SETTLED, CursorsOf, GroupProgress, Partition, Partitions
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Records, Term, Terms

@@ -13,13 +13,7 @@ from corgi.base.cluster.command import CommandKind, encode_append
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.jobs.end_notices import CANCELLED
-from corgi.base.jobs.origin_headers import (
-    as_topic_id,
-    is_named,
-    is_partition_id,
-    named_timer_id,
-    timer_topic,
-)
+from corgi.base.jobs.origin_headers import as_topic_id, is_named, is_partition_id, named_timer_id, timer_topic
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch

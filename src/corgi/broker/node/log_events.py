@@ -6,12 +6,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.ports import (
-    FaultyRecord,
-    Hole,
-    LogRecord,
-    RecordKind,
-)
+from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
 from corgi.broker.election.heartbeats import Heartbeats
 from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.promised_copies import OF_COPIES, PromisedCopies

@@ -22,17 +22,7 @@ from corgi.base.batches.objects import OpenStore
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import check
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.ports import (
-    ClientSession,
-    Clock,
-    Hole,
-    LogRecord,
-    Message,
-    Network,
-    Random,
-    Snapshots,
-    Wal,
-)
+from corgi.base.ports import ClientSession, Clock, Hole, LogRecord, Message, Network, Random, Snapshots, Wal
 from corgi.broker.backup.exports import Exports
 from corgi.broker.backup.service import Backups
 from corgi.broker.election.heartbeats import Heartbeats

@@ -7,9 +7,7 @@ direction are callbacks.
 from collections.abc import Callable
 
 from corgi.base.ids import NodeId
-from corgi.base.ports import (
-    Snapshots,
-)
+from corgi.base.ports import Snapshots
 from corgi.broker.election.gossip import GossipDriver
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.membership.announcements import Announcements

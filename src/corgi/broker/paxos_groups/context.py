@@ -10,12 +10,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, TopicId, make_origin
 from corgi.base.levels import Level
-from corgi.base.ports import (
-    Clock,
-    Network,
-    Random,
-    Wal,
-)
+from corgi.base.ports import Clock, Network, Random, Wal
 from corgi.broker.links.links import Links
 from corgi.broker.links.unsynced import UnsyncedRecords
 from corgi.broker.options import NodeOptions

@@ -20,15 +20,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, override
 
-from corgi.base.errors import (
-    NO_QUORUM,
-    NOT_LEADER,
-    OK,
-    OVERLOADED,
-    TIMEOUT,
-    CorgiError,
-    error_from_number,
-)
+from corgi.base.errors import NO_QUORUM, NOT_LEADER, OK, OVERLOADED, TIMEOUT, CorgiError, error_from_number
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import UNSUPPORTED, Answers, QueryKind, Send

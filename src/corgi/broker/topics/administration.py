@@ -49,14 +49,7 @@ from corgi.core.state.metadata.settings import (
     check_settings,
     check_size_limits,
 )
-from corgi.core.state.metadata.topics import (
-    Topic,
-    TopicRecord,
-    Topics,
-    created_id,
-    encode_topic_record,
-    family_anchor,
-)
+from corgi.core.state.metadata.topics import Topic, TopicRecord, Topics, created_id, encode_topic_record, family_anchor
 from corgi.core.state.mirroring.freeze import check_frozen_change
 from corgi.core.state.outcomes import Outcome
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo, TopicReply

@@ -8,9 +8,7 @@ from corgi.base.levels import Level
 from corgi.base.limits import KIB
 from corgi.base.topics.setting_values import integer
 from corgi.core.delivery.committed import readable_end
-from corgi.core.state.partitions.compaction import (
-    horizon_due,
-)
+from corgi.core.state.partitions.compaction import horizon_due
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.timeline import UNKNOWN, Timeline
 

@@ -27,17 +27,7 @@ from typing import NamedTuple, override
 
 from corgi.base.batches.objects import is_object
 from corgi.base.cluster.command import CommandKind
-from corgi.base.ids import (
-    CHECKPOINTS,
-    DELAY,
-    EVENTS,
-    FIRST_USER_TOPIC,
-    GROUPS,
-    TRANSACTIONS,
-    GroupId,
-    Offset,
-    TopicId,
-)
+from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, GROUPS, TRANSACTIONS, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.service.boundaries import Boundaries

@@ -12,11 +12,7 @@ from typing import NamedTuple
 
 from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, check_batch
 from corgi.base.cluster.command import CommandKind, encode_append
-from corgi.base.errors import (
-    OK,
-    CorgiError,
-    write_error,
-)
+from corgi.base.errors import OK, CorgiError, write_error
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles

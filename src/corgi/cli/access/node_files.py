@@ -8,13 +8,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from corgi.base.auth.credentials import (
-    ITERATIONS_DEFAULT,
-    ITERATIONS_MAX,
-    ITERATIONS_MIN,
-    SCRAM_SHA_256,
-    SCRAM_SHA_512,
-)
+from corgi.base.auth.credentials import ITERATIONS_DEFAULT, ITERATIONS_MAX, ITERATIONS_MIN, SCRAM_SHA_256, SCRAM_SHA_512
 from corgi.base.errors import CorgiError
 from corgi.cli.access.passwords import new_password, read_password, salted_credential
 from corgi.cli.access.reports import local_time, report_user

@@ -4,13 +4,7 @@ import sys
 lazy import secrets
 lazy from getpass import getpass
 
-from corgi.base.auth.credentials import (
-    PASSWORD_BYTES_MAX,
-    SALT_BYTES,
-    Credential,
-    Derivation,
-    credential_of,
-)
+from corgi.base.auth.credentials import PASSWORD_BYTES_MAX, SALT_BYTES, Credential, Derivation, credential_of
 from corgi.base.errors import CorgiError
 
 

@@ -5,16 +5,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import (
-    Duration,
-    Read,
-    StartAt,
-    as_bytes,
-    between,
-    committed,
-    partition_numbers,
-    start_at,
-)
+from corgi.client.arguments import Duration, Read, StartAt, as_bytes, between, committed, partition_numbers, start_at
 from corgi.client.consume.defaults import (
     BATCH,
     BATCH_CONCURRENCY,

@@ -13,14 +13,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.leases.queue_partition import WorkerMessage
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.options import check_queues, session_milliseconds
-from corgi.client.consume.retry_policy import (
-    ATTEMPTS,
-    BACKOFF,
-    BACKOFF_MAX,
-    Rejected,
-    RetryPolicy,
-    error_text,
-)
+from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, Rejected, RetryPolicy, error_text
 from corgi.client.consume.source import NoListener
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.publish.publishing import Key

@@ -34,15 +34,7 @@ from corgi.client.core.requests import PendingRequest, RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_bounds import KEY_BYTES_MAX, ROOM_MAX, SLEEP_SESSIONS
-from corgi.wire.queue_messages import (
-    StillWorking,
-    StillWorkingReply,
-    StopWork,
-    Taken,
-    Work,
-    WorkEnded,
-    WorkReply,
-)
+from corgi.wire.queue_messages import StillWorking, StillWorkingReply, StopWork, Taken, Work, WorkEnded, WorkReply
 
 HEARTBEATS_PER_SESSION = 3  # heartbeats per session timeout
 SESSION_CHARACTERS = 230

@@ -4,11 +4,7 @@ from contextlib import AbstractAsyncContextManager
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.client.arguments import (
-    Duration,
-    Headers,
-    Time,
-)
+from corgi.client.arguments import Duration, Headers, Time
 from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.prepared import Check, Decide, OpenTransaction, Prepared, PreparedMessages
 from corgi.client.publish.publishing import Key, Publisher, Value

@@ -29,13 +29,7 @@ from corgi.client.publish.transactions import Identity, OwnProducers, Part, Stor
 from corgi.client.results import batch_format
 from corgi.client.results.batch_cancellation import cancel_members, read_members
 from corgi.client.results.batch_dedup import BatchClaim, DuplicateBatch
-from corgi.client.results.batch_format import (
-    CALLBACK_BYTES_MAX,
-    BatchJob,
-    BatchResult,
-    Callback,
-    Members,
-)
+from corgi.client.results.batch_format import CALLBACK_BYTES_MAX, BatchJob, BatchResult, Callback, Members
 from corgi.client.results.job import JobFailed, SubmittedJob
 from corgi.client.results.submitting import route_with_results, with_token
 from corgi.client.results.watch import JobWatch

@@ -14,13 +14,7 @@ from corgi.client.transport.write_calls import current_call
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_header, size_error
-from corgi.wire.messages import (
-    Metadata,
-    MetadataReply,
-    ProduceReply,
-    TopicInfo,
-    WireMessage,
-)
+from corgi.wire.messages import Metadata, MetadataReply, ProduceReply, TopicInfo, WireMessage
 from corgi.wire.writes import is_write
 
 LOOKUP_S_MIN = 0.8  # a write with a shorter timeout may still need this long to look its topic up

@@ -35,15 +35,7 @@ from corgi.contrib.jobs import (
 from corgi.contrib.jobs.connection import ChooseCluster
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.results import expiry_headers
-from corgi.contrib.jobs.workers import (
-    TIMEOUTS,
-    FrameworkError,
-    call,
-    publish_task,
-    request,
-    task_headers,
-    wait_for,
-)
+from corgi.contrib.jobs.workers import TIMEOUTS, FrameworkError, call, publish_task, request, task_headers, wait_for
 from corgi.contrib.private import django as private
 from corgi.contrib.stored_outbox.journal import journal_name
 from corgi.contrib.stored_outbox.rows import columns_for

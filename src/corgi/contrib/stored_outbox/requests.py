@@ -14,13 +14,7 @@ from dataclasses import dataclass, field
 from secrets import token_hex
 
 from corgi import Corgi, CorgiError
-from corgi._internal import (
-    TopicRoute,
-    located_id,
-    prepared_messages_of,
-    send_outbox_value,
-    submit_outbox_job,
-)
+from corgi._internal import TopicRoute, located_id, prepared_messages_of, send_outbox_value, submit_outbox_job
 from corgi.base.topics.part_names import results_name
 from corgi.base.topics.setting_values import UNLIMITED
 from corgi.contrib.stored_outbox.rows import MESSAGE_FAULTS, JobRequest, Mark, Row, ValueRequest, redirected

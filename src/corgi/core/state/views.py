@@ -6,21 +6,10 @@ Invariant: a function that raises CorgiError has changed nothing, and its batch 
 """
 
 from corgi.base import levels
-from corgi.base.batches.batch import (
-    parse_header,
-)
+from corgi.base.batches.batch import parse_header
 from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import (
-    CHECKPOINTS,
-    DELAY,
-    EVENTS,
-    GROUPS,
-    META,
-    TRANSACTIONS,
-    Offset,
-    TopicId,
-)
+from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, GROUPS, META, TRANSACTIONS, Offset, TopicId
 from corgi.core.state.consumers.consumer_groups import set_times
 from corgi.core.state.consumers.cursors import NO_RESET, SETTLEMENT, read_checkpoint
 from corgi.core.state.consumers.group_uses import check_first_worker

@@ -9,18 +9,7 @@ from litestar.params import JSONBody, PathParameter, QueryParameter
 from corgi import AuditEntry, Denial, TokenInfo, UserInfo
 from corgi.base.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
-from corgi.gateway.api.common import (
-    After,
-    Client,
-    Duration,
-    Limit,
-    Name,
-    Page,
-    Shared,
-    bytes_of,
-    page_of,
-    seconds_of,
-)
+from corgi.gateway.api.common import After, Client, Duration, Limit, Name, Page, Shared, bytes_of, page_of, seconds_of
 from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.callers import credentials_of
 from corgi.gateway.context import Gateway

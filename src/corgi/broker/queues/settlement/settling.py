@@ -18,15 +18,7 @@ import msgspec
 
 from corgi.base.batches.batch import check_batch
 from corgi.base.cluster.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import (
-    BY_CODE,
-    BY_NUMBER,
-    CHECKPOINT_MOVED,
-    NOT_LEADER,
-    OK,
-    UNSETTLED,
-    CorgiError,
-)
+from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.jobs import legacy_settlements
 from corgi.base.jobs.dead_letters import COPY_WINDOW_MS

@@ -2,17 +2,7 @@
 
 from typing import Any
 
-from corgi.cli.harnesses.bench.common import (
-    Chart,
-    Cluster,
-    Figure,
-    Folder,
-    Partitions,
-    Repeat,
-    Size,
-    compare,
-    rate_of,
-)
+from corgi.cli.harnesses.bench.common import Chart, Cluster, Figure, Folder, Partitions, Repeat, Size, compare, rate_of
 from corgi.cli.output import OutputOption
 lazy from corgi.lab.bench.echo import EchoOptions
 lazy from corgi.lab.bench.echo import echo as measure_echo

@@ -24,13 +24,7 @@ from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.result_batches import pack
 from corgi.client.consume.result_records import result_record, result_routes
-from corgi.client.consume.retry_policy import (
-    ATTEMPTS_MAX,
-    Rejected,
-    RetryPolicy,
-    reason_text,
-    retry_request,
-)
+from corgi.client.consume.retry_policy import ATTEMPTS_MAX, Rejected, RetryPolicy, reason_text, retry_request
 from corgi.client.consume.tracebacks import Reason, traceback_in
 from corgi.client.core.queue_workers import UNKNOWN_RESETS
 from corgi.client.core.routing import TopicRoute

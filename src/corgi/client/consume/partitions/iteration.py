@@ -20,14 +20,7 @@ from msgspec.structs import replace
 
 from corgi.base.jobs.trace_records import FailedAttempt
 from corgi.client.arguments import Duration
-from corgi.client.consume.delivered import (
-    Decode,
-    cannot_postpone,
-    decoded_value,
-    location,
-    not_delivered,
-    stored_value,
-)
+from corgi.client.consume.delivered import Decode, cannot_postpone, decoded_value, location, not_delivered, stored_value
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.crash_suspects import has_crashed

@@ -10,14 +10,7 @@ Invariant: a batch is skipped only if the partition remembers storing it. Forget
 """
 
 from corgi.base import errors, levels
-from corgi.base.batches.batch import (
-    ATTRIBUTE_CODEC,
-    HEADER_BYTES,
-    LENGTH_OVERHEAD,
-    MAGIC,
-    BatchHeader,
-    parse_header,
-)
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC, BatchHeader, parse_header
 from corgi.base.cluster.command import Append, Buffer, decode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Offset
