@@ -46,10 +46,10 @@ LIMITS = {
     ("broker.trace.index", "POSTINGS_MAX"): 10_000,
     ("broker.topics.retention", "SYSTEM_BYTES"): 16 * KIB,
     ("broker.topics.compaction", "TIMERS_BYTES_MIN"): 32 * KIB,
-    ("core.state.catalog", "JOURNAL_MAX"): 64,
-    ("core.state.ending_ranges", "ENTRIES_MAX"): 2_048,
-    ("core.state.producer_names", "NAMES_MAX"): 300,
-    ("core.state.topics", "DELETED_NAMES_MAX"): 30,
+    ("core.state.metadata.catalog", "JOURNAL_MAX"): 64,
+    ("core.state.queues.ending_ranges", "ENTRIES_MAX"): 2_048,
+    ("core.state.metadata.producer_names", "NAMES_MAX"): 300,
+    ("core.state.metadata.topics", "DELETED_NAMES_MAX"): 30,
 }
 
 

@@ -38,9 +38,9 @@ JOBS = 6
 SMALL_LIMITS = {
     ("broker.topics.retention", "SYSTEM_BYTES"): 1_024,
     ("broker.key_index.memtable", "MEMTABLE_POSTINGS"): 8,
-    ("core.state.catalog", "JOURNAL_MAX"): 8,
-    ("core.state.producer_names", "NAMES_MAX"): 3,
-    ("core.state.blocks", "BLOCK_BATCHES"): 4,
+    ("core.state.metadata.catalog", "JOURNAL_MAX"): 8,
+    ("core.state.metadata.producer_names", "NAMES_MAX"): 3,
+    ("core.state.partitions.blocks", "BLOCK_BATCHES"): 4,
     ("broker.queues.top", "KEPT"): 1,
     ("broker.trace.index", "SEGMENT_POSTINGS"): 8,
     ("broker.trace.index", "CURSORS_MAX"): 2,
