@@ -179,7 +179,7 @@ async def tls_cluster(path: Path, nodes: int = 3, **changes: Any) -> AsyncIterat
             await cluster.start(*cluster.ports, **changes)
             nodes_started = [driver.node for driver in cluster.drivers.values()]
             await eventually(
-                lambda: all(group.level == levels.NEWEST for node in nodes_started for group in node.groups)
+                lambda: all(group.reached_level == levels.NEWEST for node in nodes_started for group in node.groups)
             )
             yield cluster
         finally:
