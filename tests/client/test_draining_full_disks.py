@@ -155,6 +155,7 @@ async def test_letters_stop_at_the_end_of_their_part(virtual_cluster):
 
 @pytest.mark.parametrize("full", [(1, 2, 3), (2, 3)])
 async def test_deleting_fits_after_other_commands_have_used_their_part(virtual_cluster, full):
+    """If only the followers are full, the leader must not trust the free space of one that writes late."""
     mq = await connect(virtual_cluster, segments=2)
     for node in {1, 2, 3}.difference(full):
         virtual_cluster.nodes.computers[node].disk.segments_max = 1000

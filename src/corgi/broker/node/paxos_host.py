@@ -24,8 +24,6 @@ from corgi.core.state.commands import encode_epoch
 class PaxosHost:
     """Shared by the replicas of all groups. ``paxos.host.Host`` documents the methods."""
 
-    spared_bytes = SMALL_ACCEPT_BYTES
-
     def __init__(
         self,
         ctx: NodeContext,
@@ -64,6 +62,15 @@ class PaxosHost:
         self.active = ctx.active
         self.spares: set[NodeId] = set()
         self.hedges: dict[GroupId, float] = {}
+
+    @property
+    def spared_bytes(self) -> int:
+        """No follower is spared while full disks restrict a group.
+
+        A spare writes late, so it would report space that the chosen values are about to take. The leader would admit
+        further commands on that evidence, until they have used the reserve that a deletion needs.
+        """
+        return 0 if self._disk_space.restricted else SMALL_ACCEPT_BYTES
 
     def window(self, node: NodeId) -> Window:
         return self._own_window if node == self._ctx.options.node else self._ctx.network.to(node).votes
