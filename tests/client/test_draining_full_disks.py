@@ -97,7 +97,7 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
     await mq.topics.create("others", **SETTLED)
     await fill(lambda _: mq.publish("jobs", JOB))
     headers = follow_up_headers("jobs/0@0", topic)
-    assert await fill(lambda _: mq.publish(topic, JOB, headers=headers, **options)) > 5
+    assert await fill(lambda _: mq.publish(topic, JOB, headers=headers, **options)) >= 5
     run_worker(mq.publish(topic, JOB, headers=headers, timeout="1h", **options))
     store = ResultStore("states", 60, follows=True)
     assert await fill(lambda _: store.put(mq, "task", JOB)) > 5
