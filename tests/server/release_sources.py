@@ -26,10 +26,16 @@ OUTDATED = [name for name in RELEASES if name not in SUPPORTED]
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def source_of(commit: str, folder: Path) -> Path:
-    """Unpack the source of a release from the repository's history into ``folder``."""
-    packed = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
+def source_of(commit: str, tmp_path: Path) -> Path:
+    """Return the source of a release, from the repository's history.
+
+    It is unpacked beside the test's ``tmp_path``, so that the tests of one process compile it only once.
+    """
+    folder = tmp_path.parent / f"release-{commit}"
+    if not folder.exists():
+        packed = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
+        folder.mkdir()
+        subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
     return folder / "src"
 
 

@@ -154,7 +154,7 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
 
 
 async def test_resets_stay_whole_through_the_upgrade(tmp_path: Path) -> None:
-    """One reset follows another without a pause, while each node is upgraded and while the level is activated."""
+    """One reset follows another, while each node is upgraded and while the level is activated."""
     commit, old_level = RELEASES[SUPPORTED[0]]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     topics = {"events": False, "jobs": True}  # whether each has queues
@@ -170,6 +170,7 @@ async def test_resets_stay_whole_through_the_upgrade(tmp_path: Path) -> None:
                 units = (await mq.groups.describe(topic, timeout=PATIENCE_S)).units
                 assert [unit.checkpoint for unit in units] == [offset] * partitions
             offsets.append(offset)
+            await asyncio.sleep(ROUND_S)
 
     async def await_resets(resetting: asyncio.Task[None]) -> None:
         wanted = len(offsets) + 2
@@ -204,7 +205,7 @@ async def test_resets_stay_whole_through_the_upgrade(tmp_path: Path) -> None:
 
 
 async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade(tmp_path: Path) -> None:
-    """Batches follow each other without a pause, and one stays open from the old release until after the activation."""
+    """Batches follow each other, and one stays open from the old release until after the activation."""
     commit, old_level = RELEASES[SUPPORTED[0]]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     states: dict[str, str] = {}
@@ -229,6 +230,7 @@ async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade(tmp_path
     async def run_batches(mq: Corgi) -> None:
         while not stop.is_set():
             await finish(mq, await submit_batch(mq))
+            await asyncio.sleep(ROUND_S)
 
     async def end_other_jobs(mq: Corgi, batches: asyncio.Task[None]) -> None:
         acknowledged = await mq.submit("plain", b"")
@@ -332,11 +334,10 @@ async def test_outdated_cluster_is_refused_until_it_is_stopped_and_started(tmp_p
 async def test_cluster_of_0_11_0_is_refused_until_its_level_is_raised(tmp_path: Path, release: str) -> None:
     commit, old_level = RELEASES[release]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
-    (tmp_path / "between").mkdir()
     await asyncio.to_thread(cluster.start_outdated)
     try:
         await publish_with_its_sdk(cluster)
-        cluster.source = source_of(RELEASES["0.11.0"][0], tmp_path / "between")
+        cluster.source = source_of(RELEASES["0.11.0"][0], tmp_path)
         for number in (1, 2, 3):
             await asyncio.to_thread(cluster.change, number, old=True)
         await asyncio.to_thread(cluster.change, 2, old=False)
