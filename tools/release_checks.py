@@ -110,7 +110,7 @@ KUBERNETES_PAGE = "docs/guides/operations/kubernetes.md"
 LOWEST_PAGES = (*GUIDES, "docs/internals/protocol.md", "docs/reference/compatibility.md", "docs/reference/status.md")
 # The checks "ci" and "kubernetes" install programs that later ones use.
 CHECKS = (
-    Check("ci", 40, (".ci/run",), pages=EVERYTHING),
+    Check("ci", 60, (".ci/run",), pages=EVERYTHING),
     Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
     Check("eager", 10, (EAGER,), tests=("tests/client/*",)),
     Check("faults", 15, (FAULTS,), Lane.WAITING, tests=(), code=FAULTS_CODE, programs=FAULTS_FOLDER),
