@@ -236,7 +236,7 @@ def test_full_wheel_runs_a_node(full_wheel: Path, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_both_installed_must_have_one_version(client_wheel: Path, full_wheel: Path, tmp_path: Path) -> None:
     site = Site(tmp_path, full_wheel, client_wheel)
-    site.check("import corgi, corgi.core.paxos; assert not corgi._CLIENT_ONLY")
+    site.check("import sys, corgi.core.paxos; assert corgi._installation.MissingServer not in sys.meta_path")
     next(tmp_path.glob("corgi_mq-*.dist-info")).rename(tmp_path / "corgi_mq-0.3.0.dist-info")
     last = site.python("-c", "import corgi").stderr.splitlines()[-1]
     assert last.startswith(f"ImportError: corgi-client {corgi.__version__} and corgi-mq 0.3.0")
