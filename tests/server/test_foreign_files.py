@@ -20,7 +20,7 @@ def test_local_cluster_refuses_a_folder_with_other_configurations(tmp_path):
 
 
 def test_join_keeps_the_files_of_another_node(tmp_path, monkeypatch):
-    monkeypatch.setattr("corgi.cli.programs.server.join", lambda *_: 4)
+    monkeypatch.setattr(joining, "join", lambda *_: 4)
     ca = ClusterFolder.create(tmp_path / "ca", Site(cluster="0" * 32, servers="127.0.0.1"))
     write_invitation(tmp_path / "invite", ca, Address("127.0.0.1", 1), "127.0.0.1:1", "token", "")
     others = {CONFIG_FILE: "node = 1\n", NODE_KEY: ca.issue_node("one", "one", ["127.0.0.1"])[NODE_KEY]}
