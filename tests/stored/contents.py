@@ -1208,6 +1208,14 @@ async def check_level_11(mq, prefix):
     await _check_generated(mq, f"{prefix}-generated")
 
 
+async def write_level_12(mq, prefix):
+    """Write the records of level 12."""
+
+
+async def check_level_12(mq, prefix):
+    """Check and use what ``write_level_12`` stored."""
+
+
 WRITERS = {
     2: write_level_2,
     3: write_level_3,
@@ -1219,6 +1227,7 @@ WRITERS = {
     9: write_level_9,
     10: write_level_10,
     11: write_level_11,
+    12: write_level_12,
 }
 CHECKS = {
     2: check_level_2,
@@ -1231,4 +1240,5 @@ CHECKS = {
     9: check_level_9,
     10: check_level_10,
     11: check_level_11,
+    12: check_level_12,
 }

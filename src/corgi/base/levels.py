@@ -16,7 +16,7 @@ Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
 SERVED = Level(11)  # a Paxos group serves only from this level on (``broker/replication/gate``)
-NEWEST = Level(11)  # tools/release.py raises it
+NEWEST = Level(12)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -130,6 +130,8 @@ CHECKED_TOMBSTONES = Level(11)  # compaction keeps a tombstone while another par
 GATHERED_ENTRIES = Level(11)  # concurrent publishes share a batch, and a command can have several entries
 KEY_LIMITS = Level(11)  # a key can have limits of its own
 SWEEPING_TICKS = Level(11)  # a tick can free expired deduplication IDs
+
+# Level 12, release 0.12.0
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}
