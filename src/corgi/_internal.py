@@ -49,10 +49,11 @@ from corgi.client.flows.replay.errors import StepError
 from corgi.client.job_ids import is_job_id, named, unlocated
 from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
+from corgi.client.publish.dropped_receipts import ReceiptOwner, receipt_owner
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
-from corgi.client.publish.publishing import direct_publisher_of
+from corgi.client.publish.publishing import direct_publisher_of, publish_unowned
 from corgi.client.publish.timers import due_time, same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.options import OutboxJobOptions
@@ -121,6 +122,7 @@ __all__ = [
     "Pause",
     "QueueClients",
     "Reason",
+    "ReceiptOwner",
     "StepDatabase",
     "StepError",
     "ThreadWaiter",
@@ -187,7 +189,9 @@ __all__ = [
     "prepared_messages_of",
     "provider_timeout_s",
     "publish_first",
+    "publish_unowned",
     "read_previews",
+    "receipt_owner",
     "receive_leases",
     "record_ending",
     "record_outbox_jobs",

@@ -79,12 +79,14 @@ for _ in range(1_000):
 
 
 async def test_unawaited_failure_is_logged(servers: str, caplog: pytest.LogCaptureFixture) -> None:
-    async with corgi.connect(servers) as mq:
-        for _ in range(3):
-            mq.publish_nowait("misspelt", b"x")
-        asked = mq.publish_nowait("misspelt-too", b"x")
-        with pytest.raises(CorgiError, match="unknown-topic"):
-            await asked
+    mq = await corgi.connect(servers)
+    for _ in range(3):
+        mq.publish_nowait("misspelt", b"x")
+    asked = mq.publish_nowait("misspelt-too", b"x")
+    with pytest.raises(CorgiError, match="unknown-topic"):
+        await asked
+    with pytest.raises(CorgiError, match="3 messages of publish_nowait failed"):
+        await mq.close()
     [told] = caplog.messages
     assert told.startswith("3 published to 'misspelt' failed, and no receipt was awaited: the topic 'misspelt'")
     assert "unknown-topic" in told

@@ -32,7 +32,7 @@ Code = Literal[
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
     "unknown-job", "job-waiting", "too-many-steps", "invalid-step", "name-in-use", "ambiguous-key",
     "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "topic-full", "store-moving",
-    "job-failed", "result-expired", "no-worker",
+    "job-failed", "result-expired", "no-worker", "retries-pending",
 ]  # fmt: skip
 
 
@@ -234,6 +234,8 @@ _ROWS: tuple[ErrorKind, ...] = (
               "collect results sooner, or raise retention_ms of the topic TOPIC.results"),
     ErrorKind(187, "no-worker", True, "No worker is attached to the topic of a request, so the request was withdrawn.",
               "start a worker: mq.run(handler, TOPIC, group=...)"),
+    ErrorKind(190, "retries-pending", True, "A run with until_idle has ended while failed messages wait for their next attempt.",
+              "fix the cause of their failures and run again; to wait for them, pass **corgi.RETRY_FOR_A_DAY"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

@@ -1,5 +1,6 @@
 """``corgi.connect()`` and the client that it returns."""
 
+import sys
 from collections.abc import AsyncIterator, Callable, Collection, Generator, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -23,6 +24,7 @@ from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.timed import Leases
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
 from corgi.client.messages import Message
+from corgi.client.publish.dropped_receipts import current_owner
 from corgi.client.publish.transaction_api import TransactionApi
 from corgi.client.transport.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
 from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
@@ -347,11 +349,23 @@ class Corgi(ConsumerApi, TransactionApi):
 
         This waits for the outcome of each published message, up to its timeout. Members of consumer groups commit
         their offsets and leave. Every later call raises `closed`.
+
+        Raises:
+            CorgiError: As `flush` does, once the client is closed. While another exception is being handled, as in
+                a `finally` block, that exception gets a note instead.
         """
+        await self._close(sys.exception())
+
+    async def _close(self, handled: BaseException | None) -> None:
         try:
             await self._shell.finish()
         finally:
             await self._shell.close()
+        if handled is not None:
+            if error := self._ledger.take_error():
+                handled.add_note(str(error))
+        elif error := self._ledger.of(current_owner()).take_error() or self._ledger.take_error():
+            raise error
 
     async def __aenter__(self) -> Self:
         return self
@@ -361,7 +375,7 @@ class Corgi(ConsumerApi, TransactionApi):
     ) -> None:
         """Close the client. If the block raised, wait at most 2 s for published messages, and report the rest."""
         if error is None:
-            await self.close()
+            await self._close(None)
             return
         try:
             await self._shell.flush_after(error)

@@ -161,7 +161,7 @@ class AppRuns:
         return None if any(run.worker.is_busy for run in self._runs) else flows
 
     async def _sends_and_reads_nothing(self, run: _Run, staying: list[Flow], *, drains: bool) -> bool:
-        await run.worker._mq.flush()
+        await run.worker._mq._await_outcomes()
         for outbox in filter(None, [one.app.outbox for one in self._runs if drains and one.loop is run.loop]):
             await outbox._drain(self._servers)
         return all([await flow._idleness.is_idle() for flow in staying if flow._loop is run.loop])

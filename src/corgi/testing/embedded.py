@@ -18,7 +18,9 @@ from corgi.base.auth.security import OPEN, Security
 from corgi.base.ids import NodeId
 from corgi.base.ports import Clock
 from corgi.broker.options import NodeOptions
+from corgi.client.core.links import Address
 from corgi.client.corgi import Connecting, Corgi, connect
+from corgi.client.transport.shell import Shell
 from corgi.server.runtime.drive import Driver, FolderWriter
 from corgi.server.runtime.folder import Folder
 from corgi.server.runtime.watchdog import watching_loop
@@ -98,6 +100,8 @@ class Broker:
             await self.stop()
             raise
         self.servers = f"{LOOPBACK}:{port}"
+        Shell.embedded.add(address := Address(LOOPBACK, port))
+        self._watching.callback(Shell.embedded.discard, address)
         if self._kafka:
             self.kafka_servers = f"{LOOPBACK}:{self._driver.kafka.ports[KAFKA]}"
 

@@ -67,13 +67,13 @@ async def test_outage_of_a_minute_makes_no_dead_letter(mq, name, settings):
     assert (handled, totals.dead) == ([b"first", b"second"], 0)
 
 
-async def test_idle_run_gives_up_within_seconds(mq, name):
+async def test_idle_run_ends_within_seconds(mq, name):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"bad")
     started = asyncio.get_running_loop().time()
-    totals = await mq.run(lambda _: 1 / 0, name, group="g", until_idle=True)
-    assert totals.dead == 1
-    assert 8 < asyncio.get_running_loop().time() - started < 20  # virtual time
+    with pytest.raises(corgi.CorgiError, match="retries-pending"):
+        await mq.run(lambda _: 1 / 0, name, group="g", until_idle=True)
+    assert 13 < asyncio.get_running_loop().time() - started < 20  # virtual time
 
 
 async def test_results_group_stores_results_and_calls_back(mq, name):

@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 import corgi
+from corgi.client.consume import retry_policy
+from corgi.testing.embedded import embedded
 from queue_transaction_support import OpenTransaction, aborted
 
 pytestmark = pytest.mark.long
@@ -196,3 +198,73 @@ def test_synchronous_run_ends(servers, name):
         mq.topics.create(f"{name}.a", kind="events")
         mq.publish(f"{name}.a", b"")
         assert mq.run(lambda _: None, f"{name}.*", **IDLE).handled == 1
+
+
+@pytest.mark.parametrize(("kind", "order"), [("stream", "none"), ("stream", "key"), ("events", "key")])
+async def test_outage_leaves_the_messages_waiting(mq, kind, order):
+    applied, began = [], asyncio.get_running_loop().time()
+
+    def apply(message):
+        if asyncio.get_running_loop().time() < began + 25:
+            raise ConnectionError
+        applied.append((message.key, int(message.value)))
+
+    await mq.topics.create("t", kind=kind)
+    items = [(key, number) for key in (b"ada", b"bob") for number in range(10)]
+    await mq.publish_many("t", [(key, str(number)) for key, number in items])
+    failing = 20 if order == "none" else 2
+    with pytest.raises(corgi.CorgiError, match=f"{failing} failed messages.*retries-pending"):
+        await mq.run(apply, "t", order=order, **IDLE)
+    await asyncio.sleep(30)
+    totals = await mq.run(apply, "t", order=order, **IDLE)
+    assert (totals.handled, totals.dead) == (20, 0)
+    assert sorted(applied, key=None if order == "none" else lambda one: one[0]) == items
+
+
+@both_kinds
+@pytest.mark.parametrize("options", [corgi.RETRY_FOR_A_DAY, {"backoff": "50ms"}, {"backoff_max": "2s"}])
+async def test_run_that_states_a_backoff_outlasts_an_outage(mq, kind, options):
+    began = asyncio.get_running_loop().time()
+
+    def apply(_):
+        if asyncio.get_running_loop().time() < began + 25:
+            raise ConnectionError
+
+    await mq.topics.create("t", kind=kind)
+    await mq.publish("t", b"")
+    assert await handled(mq, apply, **options) == 1
+
+
+@pytest.mark.parametrize("delay", ["rate", "postponement", "slow handler", "other run"])
+async def test_backoffs_end_no_run_that_has_other_work(mq, delay):
+    seen = []
+
+    async def handle(message):
+        if message.key == b"poison":
+            raise ValueError
+        if delay == "postponement" and not seen:
+            message.postpone("40s")
+        await asyncio.sleep(40 if delay in ("slow handler", "other run") else 0)
+        seen.append(message.value)
+
+    await mq.topics.create("t", kind="events", partitions=1)
+    await mq.topics.create("other", kind="events")
+    if delay == "rate":
+        await mq.queues.configure("t", group="g", key_rate="1/m")
+    await mq.publish("t", b"", key="poison")
+    await mq.publish_many("other" if delay == "other run" else "t", [("key", "1"), ("key", "2")])
+    runs = [mq.run(handle, topic, group="g", until_idle=True) for topic in ("t", "other")]
+    failing, other = await asyncio.gather(*runs, return_exceptions=True)
+    assert (failing.code, other.failed, seen[-1]) == ("retries-pending", 0, b"2")
+
+
+async def test_embedded_broker_keeps_the_short_policy(monkeypatch):
+    def fail(_):
+        raise ValueError
+
+    monkeypatch.setattr(retry_policy, "SHORT_BACKOFF", "1ms")
+    async with embedded() as mq:
+        await mq.topics.create("t", kind="events")
+        await mq.publish("t", b"")
+        totals = await mq.run(fail, "t", **IDLE)
+    assert (totals.failed, totals.dead) == (8, 1)

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 import corgi
-from model.jobs import administration, consuming, publishing, steering, timing
+from model.jobs import administration, consuming, publishing, side_runs, steering, timing
 from model.jobs.comparison import compare
 from model.jobs.observation import observe
 from model.jobs.records import ELSEWHERE, MAIN, OTHER, OUTPUTS, TOPIC
@@ -24,6 +24,7 @@ class JobRun(Run):
     )  # fmt: skip
     step_kinds = (
         *COMMON_STEPS, *publishing.STEPS, *timing.STEPS, *consuming.STEPS, *steering.STEPS, *administration.STEPS,
+        *side_runs.STEPS,
     )  # fmt: skip
     themes = (
         ("PutSchedule", "DeleteSchedule", "Together"),

@@ -245,7 +245,7 @@ class _Publisher:
         try:
             await self._publish_all(mq, reader)
         except CorgiError, asyncio.CancelledError:
-            with contextlib.suppress(TimeoutError):  # give in-flight messages a moment, so that they are counted
+            with contextlib.suppress(TimeoutError, CorgiError):  # give in-flight messages a moment to be counted
                 async with asyncio.timeout(DRAIN_S):
                     await mq.flush()
             raise

@@ -10,9 +10,11 @@ loop's thread: every method of an inherited client raises `closed`. In a prefork
 """
 
 import asyncio
+import sys
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from os import PathLike
 from types import TracebackType
 from typing import Any, Self, Unpack, overload
@@ -315,8 +317,13 @@ class Corgi(CorgiForwarders):
         return self._mq.connection_error if self.closed else self._thread.call_sync(lambda: self._mq.connection_error)
 
     def close(self) -> None:
-        """Wait for pending messages, close all connections and stop the background thread."""
-        self.__exit__(None, None, None)
+        """Wait for pending messages, close all connections and stop the background thread.
+
+        Raises:
+            CorgiError: As `flush` does, once the client is closed. While another exception is being handled, as in
+                a `finally` block, that exception gets a note instead.
+        """
+        self._end(partial(self._mq._close, sys.exception()))
 
     def __enter__(self) -> Self:
         return self
@@ -325,10 +332,12 @@ class Corgi(CorgiForwarders):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Close the client. If the block raised, wait at most 2 s for published messages, and report the rest."""
+        self._end(partial(self._mq.__aexit__, kind, error, trace))
 
+    def _end(self, close_client: Callable[[], Awaitable[None]]) -> None:
         async def close() -> None:
             try:
-                await self._mq.__aexit__(kind, error, trace)
+                await close_client()
             finally:
                 self._thread.stop()  # also if the caller has given up
 

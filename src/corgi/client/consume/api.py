@@ -62,7 +62,7 @@ class ConsumerApi(SubmitApi):
     def __init__(self, shell: Shell) -> None:
         super().__init__(shell)
         self.topics = Topics(shell)
-        self._idle_runs = IdleRuns(shell, self.flush)
+        self._idle_runs = IdleRuns(shell, self._await_outcomes)
 
     @overload
     def subscribe(
@@ -392,8 +392,9 @@ class ConsumerApi(SubmitApi):
                 broadcast on a plain topic starts at the end, except with `wait_for_topic` or `until_idle`.
             wait_for_topic: Wait until the topics exist, instead of raising `unknown-topic`.
             until_idle: End once the consumer group has nothing left in these topics, for tests and batch work. Such
-                runs of one client end together. Retries are waited for, but delayed messages are not. The defaults are
-                then 8 attempts and a backoff of 100 ms to 30 s, which give up after about 13 s.
+                runs of one client end together. They do not wait for delayed messages. If only backoffs have remained
+                for 13 s, the run raises `retries-pending`. If it states `attempts` or a backoff, it waits instead, and
+                the default backoff is 100 ms to 30 s. So does a client of an embedded broker, with 8 attempts.
             stop: An event that starts a graceful shutdown.
 
         **Only for plain topics.** Topics with queues refuse an `order` other than `"key"` and `retry="topic"`, and

@@ -101,6 +101,13 @@ class HandlerRun:
         """Whether a handler runs, or the run does not know its topics yet."""
         return self._awaits_topics or any(runner.running for runner in self._runners)
 
+    @property
+    def finished(self) -> int:
+        return sum([runner.finished for runner in self._runners])
+
+    def count_plain_backoffs(self) -> int:
+        return 0 if self._plain_source is None else self._plain_source.count_backoffs()
+
     def commit_positions(self) -> None:
         """Commit how far the plain topics were read. Otherwise only a settled message causes a commit."""
         if self._plain_source is not None:

@@ -14,9 +14,9 @@ ATTEMPTS_MAX = 1_000_000
 ATTEMPTS: Final[int] = DefaultNumber(36)  # these defaults outlast an outage of about a day
 BACKOFF: Final[str] = DefaultText("1s")
 BACKOFF_MAX: Final[str] = DefaultText("1h")
-SHORT_BACKOFF = "100ms"  # the defaults of receivers, and of runs that end when idle
+SHORT_BACKOFF = "100ms"  # the defaults of receivers, and of runs whose callers wait for the retries
 SHORT_BACKOFF_MAX = "30s"
-IDLE_RUN_ATTEMPTS = 8  # about 13 s
+TEST_ATTEMPTS = 8  # about 13 s
 
 
 class RetryOptions(TypedDict):
@@ -30,7 +30,8 @@ class RetryOptions(TypedDict):
 RETRY_FOR_A_DAY: Final = cast("RetryOptions", frozendict(attempts=36, backoff="1s", backoff_max="1h"))
 """The default retry policy, which outlasts an outage of about 24 hours.
 
-Pass it as `**corgi.RETRY_FOR_A_DAY` to `receiver` or to a run with `until_idle`, which have other defaults.
+Pass it as `**corgi.RETRY_FOR_A_DAY` to `receiver`, which has other defaults, or to make a run with `until_idle` wait
+for its retries.
 """
 
 
@@ -90,12 +91,12 @@ class RetryPolicy:
         return cls(checked_attempts(attempts), backoff_s, backoff_max_s, chance)
 
     @classmethod
-    def for_idle_run(
-        cls, attempts: int, backoff: Duration, backoff_max: Duration, chance: Callable[[], float]
+    def for_waiting_run(
+        cls, attempts: int, backoff: Duration, backoff_max: Duration, chance: Callable[[], float], *, is_test: bool
     ) -> RetryPolicy:
-        """Like ``from_arguments``, with shorter defaults, because a test waits for the retries."""
+        """Like ``from_arguments``, with shorter defaults, because the caller waits for the retries."""
         return cls.from_arguments(
-            IDLE_RUN_ATTEMPTS if attempts is ATTEMPTS else attempts,
+            TEST_ATTEMPTS if is_test and attempts is ATTEMPTS else attempts,
             SHORT_BACKOFF if backoff is BACKOFF else backoff,
             SHORT_BACKOFF_MAX if backoff_max is BACKOFF_MAX else backoff_max,
             chance,

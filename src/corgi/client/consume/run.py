@@ -92,7 +92,10 @@ async def run_handler(
     run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
     supervised = SupervisedRun(shell.loop, options.member.group, names, stop)
     run_options = replace(run_options, retry_missing_outputs=retry_missing_outputs, supervised=supervised)
-    new_policy = RetryPolicy.from_arguments if idle_runs is None else RetryPolicy.for_idle_run
+    is_test = shell.is_embedded
+    has_default_policy = attempts is ATTEMPTS and backoff is BACKOFF and backoff_max is BACKOFF_MAX
+    awaits_retries = idle_runs is not None and (is_test or not has_default_policy)
+    new_policy = partial(RetryPolicy.for_waiting_run, is_test=is_test) if awaits_retries else RetryPolicy.from_arguments
     run = HandlerRun(
         shell,
         handler,
@@ -105,7 +108,7 @@ async def run_handler(
         results=results,
     )
     execute = run.on_patterns if has_patterns else partial(run.on_topics, start=start, waits=wait_for_topic)
-    return await run_supervised(run, execute, supervised, idle_runs)
+    return await run_supervised(run, execute, supervised, idle_runs, awaits_retries=awaits_retries)
 
 
 async def run_supervised(
@@ -113,12 +116,14 @@ async def run_supervised(
     execute: Callable[[asyncio.Event], Awaitable[RunStatistics]],
     supervised: SupervisedRun,
     idle_runs: IdleRuns | None,
+    *,
+    awaits_retries: bool = True,
 ) -> RunStatistics:
     """Call ``execute`` with the event that stops it."""
     async with supervised:
         if idle_runs is None:
             return await execute(supervised.stop)
-        watched = IdleRun(run)
+        watched = IdleRun(run, awaits_retries=awaits_retries)
         async with idle_runs.watching(watched, supervised.stop):
             return await execute(watched.stop)
 

@@ -62,6 +62,7 @@ class Outcome:
         "base_offset",
         "done",
         "error",
+        "errors_read",
         "given_up",
         "partition",
         "spooled_on",
@@ -136,6 +137,7 @@ class Outcome:
         self._finish()
 
     def fail(self, error: CorgiError) -> None:
+        self.errors_read: set[int] = set()  # the indexes of the records whose pending receipts have raised it
         self.error = without_tracebacks(error)
         self._finish()
 

@@ -28,6 +28,7 @@ from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
 from corgi.client.publish.call_order import lane_of
 from corgi.client.publish.direct import DirectPublisher
+from corgi.client.publish.dropped_receipts import Ledger, current_owner
 from corgi.client.publish.gathering import Gatherer
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import publish_once
@@ -97,6 +98,8 @@ class Publisher:
         self._stalled_until = 0.0  # publishing has stalled: until then, a full buffer fails without waiting
         self._gatherer = Gatherer(shell)
         self._order = self._gatherer.order
+        self._ledger = Ledger(shell)
+        self._receipts = self._ledger.pending
         self.timers = Timers(shell, self._gatherer)
         self._direct = DirectPublisher(shell, self._await_receipt)
 
@@ -236,7 +239,8 @@ class Publisher:
         """Publish one message without waiting. The arguments are those of `publish`.
 
         Returns:
-            A receipt that can be awaited now, later or never.
+            A receipt that can be awaited now or later. If the program drops it instead, a failure of the message fails
+            the handler's attempt or the flow's step. Outside those, `flush` or `close` raises it.
 
         Raises:
             CorgiError: `overloaded` if `buffer_bytes` are in flight. Apply backpressure with `await mq.ready()`, either
@@ -254,8 +258,14 @@ class Publisher:
             except TypeError:
                 topic_name(topic)
                 raise
-            return PendingReceipt(outcome, index)
-        return PendingReceipt(*self._enqueue(topic, value, key, headers, timestamp, partition, acks, 0.0))
+        else:
+            outcome, index = self._enqueue(topic, value, key, headers, timestamp, partition, acks, 0.0)
+        receipt = PendingReceipt(outcome, index)
+        if current_owner() is None and outcome in self._receipts:  # the usual case of ``add``, without its calls
+            self._receipts[outcome].append(receipt)
+        else:
+            self._ledger.of(current_owner()).add(receipt)
+        return receipt
 
     async def publish_many(
         self,
@@ -309,14 +319,25 @@ class Publisher:
         return outcomes
 
     async def flush(self) -> None:
-        """Wait until every message published so far has an outcome. Errors are raised by the receipts, not here."""
-        for outcome in self._producer.unfinished():
-            await self._shell.until(outcome.when_done)
+        """Wait until every message published so far has an outcome.
+
+        Raises:
+            CorgiError: Messages of `publish_nowait` have failed, and the program has dropped their receipts without
+                reading the error. Each failure is raised once. In a handler, only its own messages count.
+        """
+        await self._await_outcomes()
+        if (error := self._ledger.of(current_owner()).take_error()) is not None:
+            raise error
 
     async def ready(self) -> None:
         """Wait until the buffer has space, so that `publish_nowait` accepts messages again."""
         if self._producer.full:
             await self._wait_for_space(None)
+
+    async def _await_outcomes(self) -> None:
+        """Like ``flush``, but leave the failures to the program's own call."""
+        for outcome in self._producer.unfinished():
+            await self._shell.until(outcome.when_done)
 
     # One item
 
@@ -544,6 +565,13 @@ class Publisher:
 def direct_publisher_of(mq: Publisher) -> DirectPublisher:
     """Return the part of a client that blocking callers use from their own threads."""
     return mq._direct
+
+
+def publish_unowned(
+    mq: Publisher, topic: str, value: Value, key: Key, headers: Headers | None, time_ms: int
+) -> PendingReceipt:
+    """Like ``publish_nowait``, for a client that serves others: no ``flush`` or ``close`` raises the failure."""
+    return PendingReceipt(*mq._enqueue(topic, value, key, headers, time_ms, None, "quorum", 0.0))
 
 
 def _check_not_deduplicated(dedup_id: object, dedup_for: object) -> None:

@@ -38,7 +38,7 @@ def _future_of(outcome: Outcome) -> asyncio.Future[None]:
     return future
 
 
-class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # a struct, as one is created per message
+class PendingReceipt(msgspec.Struct, frozen=True, eq=False, weakref=True):  # a struct, as one is created per message
     """A message in flight. Await it, any number of times, to get its `Receipt` or raise its `CorgiError`."""
 
     _outcome: Outcome
@@ -51,6 +51,8 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # a stru
             except asyncio.CancelledError as cancellation:
                 cancellation.add_note(CANCELLED_IN_DOUBT)
                 raise
+        if self._outcome.error is not None:
+            self._outcome.errors_read.add(self._index)
         return receipt_of(self._outcome, self._index)
 
     @property
@@ -66,6 +68,8 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # a stru
         """
         if not self._outcome.done:
             raise CorgiError("invalid-argument", "the outcome is not known yet: await the receipt")
+        if self._outcome.error is not None:
+            self._outcome.errors_read.add(self._index)
         return receipt_of(self._outcome, self._index)
 
     @override

@@ -58,6 +58,7 @@ class Shell:
     """
 
     test_clocks: ClassVar[dict[tuple[Address, ...], Callable[[], float]]] = {}  # the ``wall`` for a test's broker
+    embedded: ClassVar[set[Address]] = set()  # the brokers that run in this process
 
     def __init__(
         self,
@@ -104,7 +105,7 @@ class Shell:
         self.on_disconnect: dict[Callable[[], Awaitable[None]], None] = {}
         self.waiting: set[str] = set()  # consumer groups whose idle member has been explained in the log
         self.sibling: Callable[[], Shell] | None = None  # creates a client like this one, in the calling event loop
-        self._unobserved = UnobservedFailures(self.loop)
+        self.unobserved = UnobservedFailures(self.loop)
         self._life: AsyncGenerator[None] | None = None
         self._unreachable_since: float | None = None  # since when no node has been reachable
         self._causes_logged: set[str] = set()  # the error codes of this outage
@@ -122,6 +123,10 @@ class Shell:
         introduce(self.core.queue_workers)
         self.core.on_replaced = lambda error: logger.warning("%s; pending calls and consumers end", error.message)
         self.core.requests.on_consumer_waits = _warn_of_waiting
+
+    @property
+    def is_embedded(self) -> bool:
+        return not self.embedded.isdisjoint(self.seeds)
 
     async def start(self) -> None:
         """Connect, and return once the cluster metadata is known.
@@ -146,7 +151,7 @@ class Shell:
 
     async def close_with_loop(self) -> None:
         """Close gracefully when the event loop shuts down, and log publish failures that are never observed."""
-        self.core.producer.unobserved = self._unobserved.add
+        self.core.producer.unobserved = self.unobserved.add
         self._life = self._live()
         await anext(self._life)
 
@@ -201,8 +206,8 @@ class Shell:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._unobserved.closed = True
-        self._unobserved.report()
+        self.unobserved.closed = True
+        self.unobserved.report()
         life, self._life = self._life, None
         if life is not None:
             await life.aclose()

@@ -1,7 +1,7 @@
 """Logs publish failures whose receipts were never awaited.
 
-A fire-and-forget publisher would otherwise not notice them. Failures are aggregated into one warning per topic and
-reason, about once a second.
+A publisher that runs for long without a ``flush`` would otherwise not notice them. Failures are aggregated into one
+warning per topic and reason, about once a second.
 """
 
 import asyncio
@@ -22,9 +22,10 @@ class UnobservedFailures:
         self._loop = loop
         self._counts: Counter[tuple[str, str]] = Counter()
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: Outcome, count: int = 0) -> None:
+        """Count ``count`` records of a failed outcome, or by default all."""
         first = not self._counts
-        self._counts[outcome.topic, str(outcome.error)] += outcome.count
+        self._counts[outcome.topic, str(outcome.error)] += count or outcome.count
         if first:
             try:
                 self._loop.call_soon_threadsafe(self._soon)

@@ -33,8 +33,10 @@ from corgi._internal import (
     COMMIT_INTERVAL,
     REBALANCE_TIMEOUT,
     SESSION_TIMEOUT,
+    ReceiptOwner,
     between,
     handler_pool,
+    receipt_owner,
     retrieve_exception,
 )
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
@@ -457,7 +459,9 @@ class _Store:
                     raise StoreTroubleError("the transaction was cancelled while it waited for a connection or a lock")
                 has_begun = True
                 with waits.with_driver_errors(connection.dialect), lent(connection):
+                    receipt_owner.set(owner := ReceiptOwner())
                     self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
+                    owner.wait_for_dropped()
                     if not (connection.in_transaction() and self._complete(connection, move)):
                         raise InvalidRequestError("the handler rolled back the transaction; use begin_nested()")
                 if waits.was_refused:

@@ -9,7 +9,7 @@ from time import time
 from typing import Any, NamedTuple
 
 from corgi import Corgi, PendingReceipt, Receipt, Timer
-from corgi._internal import start_task
+from corgi._internal import publish_unowned, start_task
 from corgi.base.errors import CorgiError, without_tracebacks
 from corgi.base.limits import MIB
 from corgi.gateway.sqs import records
@@ -160,7 +160,7 @@ async def _publish_all(mq: Corgi, messages: Sequence[Outgoing], now_ms: int) -> 
     pending: list[PendingReceipt | CorgiError] = []
     for topic, value, key, headers, *_ in messages:
         try:
-            pending.append(mq.publish_nowait(topic, value, key=key, headers=headers or None, timestamp=now_ms))
+            pending.append(publish_unowned(mq, topic, value, key, headers or None, now_ms))
         except CorgiError as error:
             pending.append(without_tracebacks(error))
     published: list[Published] = []

@@ -560,7 +560,8 @@ class CorgiForwarders:
         """Publish one message without waiting. The arguments are those of `publish`.
 
         Returns:
-            A receipt that can be waited for now, later or never.
+            A receipt that can be waited for now or later. If the program drops it instead, a failure of the message fails
+            the handler's attempt or the flow's step. Outside those, `flush` or `close` raises it.
 
         Raises:
             CorgiError: `overloaded` if `buffer_bytes` are in flight. Apply backpressure with `mq.ready()`, either
@@ -618,7 +619,12 @@ class CorgiForwarders:
         )
 
     def flush(self) -> None:
-        """Wait until every message published so far has an outcome. Errors are raised by the receipts, not here."""
+        """Wait until every message published so far has an outcome.
+
+        Raises:
+            CorgiError: Messages of `publish_nowait` have failed, and the program has dropped their receipts without
+                reading the error. Each failure is raised once. In a handler, only its own messages count.
+        """
         self._thread.call(self._mq.flush, limits.PUBLISHES)
 
     def ready(self) -> None:

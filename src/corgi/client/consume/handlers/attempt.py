@@ -19,6 +19,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.shutdown import Shutdown
 from corgi.client.consume.handlers.threads import HandlerThreads
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
+from corgi.client.publish.dropped_receipts import ReceiptOwner
 
 type Messages = Sequence[Delivered[Any]]
 
@@ -38,7 +39,7 @@ class Terms:
     report: Callable[[Delivered[Any], object], None] | None
 
 
-class Attempt:
+class Attempt(ReceiptOwner):
     """The ``held`` of the handler's copies, and their ``Settler``.
 
     Attributes:
@@ -96,6 +97,20 @@ class Attempt:
     def restart_timeout(self, timeout_s: float) -> None:
         if self.timeout is not None and self.timeout_s and not self.timeout.expired():
             self.timeout.reschedule(self.terms.loop.time() + timeout_s)
+
+    async def await_outputs(self, copies: Messages, error: BaseException | None) -> BaseException | None:
+        """Wait for the dropped receipts of a handler that has ended with ``error``. Return the error of the attempt.
+
+        Their failure also overrides the handler's own calls of ``ack``.
+        """
+        if any(copy.verdict is ACKNOWLEDGED or (copy.verdict is None and error is None) for copy in copies):
+            try:
+                await self.await_dropped()
+            except (CorgiError, asyncio.CancelledError) as failure:
+                for copy in copies:
+                    copy.verdict = None if copy.verdict is ACKNOWLEDGED else copy.verdict
+                return failure
+        return error
 
     # Settler
 

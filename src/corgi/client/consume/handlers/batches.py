@@ -77,11 +77,14 @@ class BatchFinisher:
             if jobs := self._screen(messages, copies) if is_screened else list(copies):
                 returned = await self._calls.call(attempt, jobs)
                 error = AttemptWithdrawn() if self.outcomes.ends_for_results(returned, messages) else None
+                del returned  # it may have receipts
         except BaseException as raised:  # noqa: BLE001 - whatever the application raises
             error = self.outcomes.handler_error(raised)
         finally:
-            attempt.copies = ()
+            attempt.copies, attempt.has_ended = (), True
         self._monitor.check(attempt)
+        if attempt.ledgers:
+            error = await attempt.await_outputs(copies, error)
         if error is None and not [copy for copy in copies if copy.verdict is not None]:
             self._acknowledge(messages)
         else:

@@ -44,6 +44,7 @@ from corgi.client.consume.source import AttemptWithdrawn, NoListener, SourceList
 from corgi.client.consume.store import NOT_BEGUN, ExactStore, HandlerFailedError, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
+from corgi.client.publish.dropped_receipts import receipt_owner
 from corgi.client.tasks import start_task
 from corgi.client.topics.api import Topics
 from corgi.client.trace_context import follow_trace
@@ -134,6 +135,7 @@ class DatabaseSource:
         """Run the transaction of the batch that starts with this message."""
         backlog = self._started.pop((first.topic, first.partition))
         unit, batch, settler = backlog.unit, backlog.batch, _BatchSettler(first)
+        receipt_owner.set(None)  # the store commits before the attempt ends, so only the store can wait for outputs
         if len(batch) > 1:
             follow_trace(None)  # the batch belongs to no single trace
         copies = [

@@ -46,7 +46,7 @@ class JobFinisher:
         self._direct = calls.direct if results is None else None
         self._call = calls.call if results is None else results.call
 
-    async def handle(self, attempt: Attempt) -> None:
+    async def handle(self, attempt: Attempt) -> None:  # noqa: C901 - runs for each job, so each call counts
         message, outcomes, monitor = attempt.messages[0], self.outcomes, self._monitor
         if (message._suspect or self._at_most_once or monitor.attempts) and not await self._admit(message):
             return
@@ -65,10 +65,14 @@ class JobFinisher:
         except BaseException as raised:  # noqa: BLE001 - whatever the application raises
             error = outcomes.handler_error(raised)
         finally:
-            attempt.copies = ()
+            attempt.copies, attempt.has_ended = (), True
         monitor.check(attempt)
-        if returned is not None and self._results is None and outcomes.ends_for_results(returned, attempt.messages):
-            return
+        if returned is not None and self._results is None:
+            if outcomes.ends_for_results(returned, attempt.messages):
+                return
+            returned = None  # it may be a receipt
+        if attempt.ledgers:
+            error = await attempt.await_outputs((copy,), error)
         if error is not None or copy.verdict is not None or copy.cancelled:
             has_succeeded = self._apply_verdict(attempt, copy, error)
             del error  # its traceback refers to this frame, and that cycle would keep the handler's values

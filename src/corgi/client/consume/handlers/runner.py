@@ -28,6 +28,7 @@ from corgi.client.consume.handlers.slots import Slots
 from corgi.client.consume.lookups import in_exactly_once, in_handler
 from corgi.client.consume.source import Source
 from corgi.client.hosts import contexts, sentry
+from corgi.client.publish.dropped_receipts import receipt_owner
 from corgi.client.tasks import start_task
 from corgi.client.trace_context import handled_from
 
@@ -134,6 +135,11 @@ class Runner:
         """End the run, which raises ``fault``."""
         self._shutdown.abort(fault)
 
+    @property
+    def finished(self) -> int:
+        """The number of messages that were handled or dead-lettered."""
+        return self._outcomes.handled + self._outcomes.failures.dead
+
     # SourceListener
 
     @property
@@ -215,6 +221,7 @@ class Runner:
     async def _attempt(self, attempt: Attempt) -> None:
         """Run an attempt, as the whole life of its task. Only one that waits needs a slot, or further checks."""
         attempt.task, has_slot = asyncio.current_task(), False
+        receipt_owner.set(attempt)
         try:
             steps = self._finisher.handle(attempt).__await__()
             if (awaited := next(steps, ENDED)) is not ENDED:

@@ -162,6 +162,7 @@ class _Job:
                 raise self.error
             return self.result
         finally:
+            self.result = None  # the thread may keep this job for a moment
             self.error = None  # its traceback refers to this job
 
 

@@ -79,6 +79,10 @@ class PartitionSource:
     def follow(self, routes: Sequence[TopicRoute]) -> None:
         self.member.follow({route.name: route.topic for route in routes})
 
+    def count_backoffs(self) -> int:
+        """Return how many messages wait for their next attempt, or 0 if another one could start."""
+        return 0 if self.rotation else sum(map(len, self._retries.values()))
+
     # In log order
 
     def read(self) -> bool:

@@ -9,6 +9,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
+from corgi.client.publish.dropped_receipts import ReceiptOwner, receipt_owner
 lazy from corgi.client.consume.handlers.threads import future_safe
 lazy from corgi.client.flows.replay.transactions import django_committed, sqlalchemy_committed
 lazy from corgi.client.hosts.contexts import with_locale
@@ -55,11 +56,16 @@ async def run_work(name: str, work: partial[Any], hooks: Hooks, context: object,
     start = work if is_coroutine else partial(_run_plain, name, work, hooks, context, in_thread)
     if hooks.on_loop or hooks.in_place:
         start = partial(hooks.around, context, start, in_place=is_coroutine)
-    marked = in_step.set(name)
+    marked, owned = in_step.set(name), receipt_owner.set(owner := ReceiptOwner())
     try:
         with sqlalchemy_committed(name):
-            return await start()
+            returned = await start()
+        if owner.ledgers:  # a replay would not publish them again
+            await owner.await_dropped()
+        return returned
     finally:
+        owner.has_ended = True
+        receipt_owner.reset(owned)
         in_step.reset(marked)
 
 
