@@ -29,6 +29,7 @@ pytest_plugins = [
 ]
 
 YOUNG_OBJECTS = 100_000  # allocations between garbage collections, so that most tests end before the next one
+OLD_THRESHOLDS = 10, 40  # collections of one generation before the next is collected during a test
 
 
 # A shell ignores SIGINT in background jobs. The commands that the tests interrupt would inherit that, so restore the
@@ -53,7 +54,19 @@ if _forks is not None:
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     if _forks is not None:
         _forks.enabled = item.get_closest_marker("real_processes") is None
-    return (yield)
+    try:
+        return (yield)
+    finally:
+        _collect_old_garbage()
+
+
+def _collect_old_garbage() -> None:
+    """Collect the older generations between tests. That takes up to seconds, which would outlast a test's timeouts."""
+    _, young_collections, middle_collections = gc.get_count()
+    if middle_collections >= OLD_THRESHOLDS[1] // 2:
+        gc.collect()
+    elif young_collections >= OLD_THRESHOLDS[0] // 2:
+        gc.collect(1)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -69,7 +82,7 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     """Freeze the modules and tests, which live until exit, so that the garbage collector does not rescan them."""
     gc.freeze()
-    gc.set_threshold(YOUNG_OBJECTS)
+    gc.set_threshold(YOUNG_OBJECTS, *OLD_THRESHOLDS)
     gc.enable()
 
 

@@ -33,21 +33,21 @@ def samples(name: str) -> list[bytes]:
 
 def bounded(target: Target, data: bytes) -> CorgiError | None:
     """Run ``probe`` with time and memory limits. A length field must never cause an allocation of the claimed size."""
-    began = time.process_time()
     bytes_max = target.memory + 64 * len(data)
-    found, peak = probed(target, data)
-    if peak > bytes_max:  # measure again, to exclude modules that were imported on first use
-        found, peak = probed(target, data)
+    found, peak, cpu_s = probed(target, data)
+    if peak > bytes_max or cpu_s >= CPU_S_MAX:  # measure again, to exclude imports and other tests' garbage
+        found, peak, cpu_s = probed(target, data)
     assert peak <= bytes_max, f"{peak} bytes for an input of {len(data)}"
-    assert time.process_time() - began < CPU_S_MAX
+    assert cpu_s < CPU_S_MAX
     return found
 
 
-def probed(target: Target, data: bytes) -> tuple[CorgiError | None, int]:
-    """Return the result of ``probe`` and its peak memory use."""
+def probed(target: Target, data: bytes) -> tuple[CorgiError | None, int, float]:
+    """Return the result of ``probe``, its peak memory use and its CPU time."""
+    began = time.thread_time()
     tracemalloc.start()
     try:
-        return probe(target, data), tracemalloc.get_traced_memory()[1]
+        return probe(target, data), tracemalloc.get_traced_memory()[1], time.thread_time() - began
     finally:
         tracemalloc.stop()
 

@@ -18,6 +18,7 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.client.transport import renewal_claims
 from corgi.client.transport.renewal_claims import claim_renewal
+from corgi.gateway import pool
 from corgi.gateway.console import logins, monitor
 from corgi.gateway.console.sign_in import attempts, claims, provider_sessions, renewals
 from corgi.gateway.console.sign_in import provider as provider_client
@@ -61,8 +62,9 @@ def provider(running_provider, cluster, caplog):
 
 
 @pytest.fixture(autouse=True)
-def patient_claims(monkeypatch):
-    """On a slow machine, a gateway would renew without its claim."""
+def patient_gateway(monkeypatch):
+    """On a slow machine, a gateway would renew without its claim, or find no node in time."""
+    monkeypatch.setattr(pool, "CONNECT_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr(claims, "TOTAL_S", PATIENCE_S)
     monkeypatch.setattr(renewal_claims, "NODE_S", PATIENCE_S)
 
