@@ -82,9 +82,9 @@ class BatchBuilder:
 
     def append(self, key: bytes | None, value: bytes | None, headers: Sequence[Header], timestamp: int) -> bool:
         """Add a record, or return False if it does not fit. Raises "invalid-argument"."""
+        append = self._append
         try:
-            fields = headers if type(headers) is list else list(headers)
-            if self._append(self.count, timestamp, key, value, fields) is None:
+            if append(self.count, timestamp, key, value, headers if type(headers) is list else list(headers)) is None:
                 return False
         except (TypeError, ValueError, OverflowError) as error:
             raise _refusal(key, value, headers, timestamp) from error

@@ -249,20 +249,23 @@ class Publisher:
         if priority is not None or expires is not None:
             headers = job_headers(headers, priority, expires, self._shell.wall)
             self._check_job_options(topic_name(topic), priority, expires)
-        plain = headers is None and timestamp is None and current_trace() is None
-        if plain and type(value) is bytes and (key is None or type(key) is bytes):
-            mode = QUORUM if acks == "quorum" else acks_number(acks)
-            try:
-                now_ms = int(self._shell.wall() * 1000)
-                outcome, index = self._producer.publish(topic, key, value, None, now_ms, partition, mode)
+        if (
+            headers is None and timestamp is None and acks == "quorum" and current_trace() is None
+            and type(value) is bytes and (key is None or type(key) is bytes)
+        ):  # fmt: skip
+            wall = self._shell.wall
+            try:  # a call without defaults is quicker
+                outcome, index = self._producer.publish(
+                    topic, key, value, None, int(wall() * 1e3), partition, QUORUM, 0
+                )
             except TypeError:
                 topic_name(topic)
                 raise
         else:
             outcome, index = self._enqueue(topic, value, key, headers, timestamp, partition, acks, 0.0)
         receipt = PendingReceipt(outcome, index)
-        if current_owner() is None and outcome in self._receipts:  # the usual case of ``add``, without its calls
-            self._receipts[outcome].append(receipt)
+        if current_owner() is None and (others := self._receipts.get(outcome)):  # the usual case of ``add``
+            others.append(receipt)
         else:
             self._ledger.of(current_owner()).add(receipt)
         return receipt

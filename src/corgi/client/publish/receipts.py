@@ -20,8 +20,8 @@ from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 
 def receipt_of(outcome: Outcome, index: int) -> Receipt:
     """Return the receipt of a record whose outcome is known, or raise its error."""
-    error = outcome.observe_error()
-    if error is not None:
+    if (error := outcome.error) is not None:
+        outcome.observe_error()
         raise copy(error) from error.__cause__  # a traceback of the shared error would hold the outcome and the values
     offset = outcome.base_offset
     if offset >= 0:
