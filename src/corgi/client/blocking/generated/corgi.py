@@ -560,7 +560,7 @@ class CorgiForwarders:
         """Publish one message without waiting. The arguments are those of `publish`.
 
         Returns:
-            A receipt that can be waited for now or later. If the program drops it instead, a failure of the message fails
+            A receipt that can be waited for now or later. If the program drops it, a failure of the message fails
             the handler's attempt or the flow's step. Outside those, `flush` or `close` raises it.
 
         Raises:
