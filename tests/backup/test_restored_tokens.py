@@ -1,4 +1,4 @@
-"""A backup cannot know which of its tokens were revoked later."""
+"""A backup cannot know which of its tokens were revoked later, or which passwords were replaced."""
 
 import pytest
 from backup_support import RestoredCluster, succeeds
@@ -8,6 +8,8 @@ from corgi.cli.main import main
 from process_cluster import ProcessCluster
 
 pytestmark = pytest.mark.long
+
+PASSWORD = "a password for the test"
 
 
 def user_of(cluster, token):
@@ -34,3 +36,28 @@ def test_restored_tokens_wait_for_an_operator(tmp_path):
         assert user_of(cluster, billing) == "billing"
         with pytest.raises(corgi.CorgiError, match="corgi token confirm"):
             user_of(cluster, revoked)
+
+
+def test_restored_passwords_wait_for_an_administrator(tmp_path):
+    def log_in(user, password=PASSWORD):
+        with corgi.connect_sync(cluster.native, user=user, password=password) as client:
+            return client.whoami().user
+
+    with ProcessCluster(tmp_path / "old", groups=1) as cluster, corgi.connect_sync(cluster.native) as mq:
+        for name in ("root", "billing", "shop", "renewed"):
+            mq.users.add(name, password=PASSWORD, admin=name == "root")
+        succeeds(tmp_path / "backups", "--cluster", cluster.native, "--max-pause", 2000)
+    with (
+        RestoredCluster(tmp_path / "new", tmp_path / "backups", groups=1) as cluster,
+        corgi.connect_sync(cluster.native, user="root", password=PASSWORD) as mq,
+    ):
+        assert any("refuses 3 passwords" in warning for warning in mq.health()["warnings"])
+        mq.users.set_password("renewed", "another " + PASSWORD)
+        mq.tokens.confirm("billing")
+        assert [log_in("renewed", "another " + PASSWORD), log_in("billing")] == ["renewed", "billing"]
+        with pytest.raises(corgi.CorgiError, match="corgi token confirm") as refusal:
+            log_in("shop")
+        assert refusal.value.code == "authentication-failed"
+        mq.tokens.confirm()
+        assert log_in("shop") == "shop"
+        assert not any("password" in warning for warning in mq.health()["warnings"])

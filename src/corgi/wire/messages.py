@@ -496,12 +496,16 @@ class HeldJobs(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LaggingGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A consumer group of queue workers in one partition, which keeps ``held`` finished jobs stored, or is idle."""
+    """A consumer group in one partition, which keeps ``held`` finished jobs stored, or is idle.
+
+    If it ``keeps_tombstones``, they expire once it has passed ``held`` more offsets.
+    """
 
     topic: str
     group: str
     unsettled: int
     held: int
+    keeps_tombstones: bool = False
 
 
 class MisplacedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False):

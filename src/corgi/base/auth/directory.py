@@ -49,6 +49,8 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         old_credentials: Those of the previous password, during a rotation. Each has the salt of the current one of its
             mechanism, because a SCRAM exchange announces only one.
         old_until_ms: When those expire, or 0 if that is not decided yet.
+        unconfirmed: It was restored from a backup, and its password may have been replaced since, or the user removed.
+            The password is refused until confirmed.
     """
 
     name: str
@@ -61,6 +63,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     origin: Origin | None = None
     old_credentials: tuple[str, ...] = ()
     old_until_ms: int = 0
+    unconfirmed: bool = False
 
     def follows(self, source: str) -> bool:
         """Return whether a user of the same name in ``source`` may replace this one."""

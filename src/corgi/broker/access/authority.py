@@ -353,7 +353,10 @@ class Authority:
             raise _locked_error()
         ended = self._ended(principal, caller.mode)
         if ended:
-            raise self.doubt(caller) or CorgiError("authentication-failed", ended)
+            self.check_current(caller)
+            if principal.method == "password":  # the other methods record their own refusals
+                self.login_failed(caller, "Login", principal.user, ended)
+            raise CorgiError("authentication-failed", ended)
         if self.may_have_expired(principal):
             raise date_unknown()
         if self._superseded(caller, principal.user):
@@ -581,6 +584,8 @@ class Authority:
                 return "the token predates a restore or a recovery; an operator must run: corgi token confirm"
             if token.topic and not token.group:
                 return "the token names a queue but no consumer group; create another"
+        if method == "password" and user in self.directory.users and self.directory.users[user].unconfirmed:
+            return "the password predates a restore or a recovery; an administrator must run: corgi token confirm"
         if method in ("none", "recovery") or user in self.policy.users or (user == ANONYMOUS and mode != "required"):
             return ""
         return f"the user {user!r} was removed"

@@ -1,16 +1,18 @@
-"""The consumer groups of queue workers that are idle or keep finished jobs on disk, for a node's status.
+"""The consumer groups that are idle, or keep finished jobs or tombstones on disk, for a node's status.
 
 Nothing deletes such a group automatically, because its workers may return for their backlog.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
-from corgi.base.ids import Offset
+from corgi.base.ids import GroupId, Offset
 from corgi.base.limits import IDLE_WORKERS_MS
 from corgi.broker.paxos_groups.group import Group
+from corgi.broker.topics.compaction_plan import groups_before
 from corgi.core.state.machine import Machine
 from corgi.core.state.metadata.catalog import Catalog
+from corgi.core.state.partitions.compaction import horizon_due
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.queues.settled import Settled
 from corgi.wire.messages import LaggingGroup
@@ -19,7 +21,9 @@ BEHIND_MS = 3_600_000  # a group with attached workers holds space only with job
 LISTED_MAX = 100
 
 
-def lagging_groups(groups: Sequence[Group], meta: Catalog, now_ms: int) -> tuple[LaggingGroup, ...]:
+def lagging_groups(
+    groups: Sequence[Group], meta: Catalog, now_ms: int, elapsed_ms: Callable[[GroupId], int]
+) -> tuple[LaggingGroup, ...]:
     """Return such groups in the partitions that this node leads. Those of a standby work in another cluster."""
 
     def found() -> Iterator[LaggingGroup]:
@@ -28,8 +32,18 @@ def lagging_groups(groups: Sequence[Group], meta: Catalog, now_ms: int) -> tuple
                 log, topic = machine.partitions.get(place), meta.topics.by_id.get(place[0])
                 if log is not None and topic is not None and log.count and log.settings.queues and not log.dormant:
                     yield from _in_partition(machine, log, topic.name, sets, now_ms)
+            yield from _before_tombstones(machine, meta, elapsed_ms(machine.group))
 
     return tuple(islice(found(), LISTED_MAX))
+
+
+def _before_tombstones(machine: Machine, meta: Catalog, elapsed_ms: int) -> Iterator[LaggingGroup]:
+    for place in sorted(machine.cursors.by_partition.keys() | machine.settled.by_partition.keys()):
+        log, topic = machine.partitions.get(place), meta.topics.by_id.get(place[0])
+        if log is not None and topic is not None and log.cleaned.horizon and log.settings.compacted and not log.dormant:
+            horizon = horizon_due(log, elapsed_ms, machine.level)
+            for name, offset in groups_before(machine, log, horizon).items():
+                yield LaggingGroup(topic.name, name, log.end - offset, horizon - offset, keeps_tombstones=True)
 
 
 def _in_partition(

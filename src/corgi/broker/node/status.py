@@ -3,7 +3,7 @@
 from math import inf
 from typing import Protocol
 
-from corgi.base.ids import NodeId
+from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import DISK_WARNING_S
 from corgi.broker.node.disk_usage import disk_usage
 from corgi.broker.node.internal_errors import LISTED_MAX, set_aside
@@ -42,6 +42,8 @@ class StatusSource(Protocol):
     scopes: Scopes
 
     def wall_ms(self) -> int: ...
+
+    def elapsed_ms(self, group: GroupId, /) -> int: ...
 
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]: ...
 
@@ -87,6 +89,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **disk,
             **process,
             "tokens_unconfirmed": float(unconfirmed_tokens(node)),
+            "passwords_unconfirmed": float(unconfirmed_passwords(node)),
             "loop_late_share": node.detector.stalls.own_share,
         },
         tuple(node.storage.repairs.lost_ranges(node.services.object_storage.declared_lost())),
@@ -98,8 +101,13 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         transaction_names=node.services.transactions.oldest_names(),
         misplaced_keys=node.services.misplaced_keys.recent(),
         limits=nearly_reached(node.services),
-        lagging_groups=lagging_groups(node.groups, node.meta, node.wall_ms()),
+        lagging_groups=lagging_groups(node.groups, node.meta, node.wall_ms(), node.elapsed_ms),
     )
+
+
+def unconfirmed_passwords(node: StatusSource) -> int:
+    """Count the users whose passwords are refused since a restore or a recovery."""
+    return sum(user.unconfirmed for user in node.services.users.authority.directory.users.values())
 
 
 def unconfirmed_tokens(node: StatusSource) -> int:

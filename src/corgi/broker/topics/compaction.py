@@ -2,7 +2,7 @@
 
 A pass over one partition has four steps:
 1. It starts when enough of the partition is new since the last pass, when the new part has waited too long
-   (``compaction_plan``), or when tombstones or markers have expired.
+   (``compaction_plan``), or when tombstones or markers have expired and every started consumer group has passed them.
 2. It reads the new part and notes each key's newest offset, up to the compaction lag, the last stable offset or
    the memory limit. Before that, it checks the expired tombstones of a table with several partitions
    (``tombstone_check``).
@@ -30,7 +30,7 @@ from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Elapsed, Offset, Slot, Topic
 from corgi.base.limits import KIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.broker.topics.compaction_plan import Work, due, due_at_once, has_waited
+from corgi.broker.topics.compaction_plan import Work, due, due_at_once, groups_before, has_waited
 from corgi.broker.topics.tombstone_check import TombstoneCheck
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.metadata.topics import Topic
@@ -44,6 +44,7 @@ from corgi.core.state.partitions.compaction import (
     NewestOffsets,
     PendingTimers,
     encode_compacted,
+    horizon_due,
     outcomes,
     survivors,
 )
@@ -214,7 +215,7 @@ class Compaction(Service):
             return None
         bytes_min = host.options.compaction_bytes_min
         elapsed_ms = host.elapsed_ms(group.id)
-        if log in self._unchecked_until:
+        if log in self._unchecked_until or groups_before(machine, log, horizon_due(log, elapsed_ms, machine.level)):
             elapsed_ms = Elapsed(0)  # so that no tombstone has expired
         work = due(log, now_ms, elapsed_ms, bytes_min, machine.timeline, machine.level)
         noted = self._noted.get(log, Offset(0))

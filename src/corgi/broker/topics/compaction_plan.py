@@ -8,6 +8,7 @@ from corgi.base.levels import Level
 from corgi.base.limits import KIB
 from corgi.base.topics.setting_values import integer
 from corgi.core.delivery.committed import readable_end
+from corgi.core.state.group_state import GroupState
 from corgi.core.state.partitions.compaction import horizon_due
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.core.state.timeline import UNKNOWN, Timeline
@@ -100,6 +101,17 @@ def due_at_once(log: PartitionLog, now_ms: int, timeline: Timeline, usual: Work 
         return None
     horizon = Offset(0) if usual is None else usual.horizon
     return Work(max(log.cleaned.to, last.base_offset), horizon, log.bytes_from(first, until), noted_to)
+
+
+def groups_before(state: GroupState, log: PartitionLog, horizon: Offset) -> dict[str, Offset]:
+    """Return the consumer groups that have started but not reached an offset, each with its lowest position."""
+    if horizon <= log.start:
+        return {}
+    place = log.topic, log.partition
+    cursors, sets = state.cursors.by_partition.get(place, {}), state.settled.by_partition.get(place, {})
+    positions = [(one.offset, name) for (name, _), one in cursors.items() if one.offset >= 0]
+    positions += [(one.next_open(log.start), name) for name, one in sets.items() if not one.unstarted]
+    return {name: max(offset, log.start) for offset, name in sorted(positions, reverse=True) if offset < horizon}
 
 
 def _last_readable(log: PartitionLog) -> int:

@@ -252,6 +252,8 @@ class Users(Service):
             or UserRecord(name, tuple(map(str, user.credentials.values())), name in policy.access.superusers)
             for name, user in policy.users.items()
         ]
+        # A standby gets a restored password once it is confirmed.
+        users = [replace(one, credentials=(), old_credentials=()) if one.unconfirmed else one for one in users]
         file_rules = [record_of(rule) for rule in policy.access.rules if rule in policy.file_rules]
         now_ms = self._host.timekeeper.bounds_ms()[0]
         token_users = {one.user for one in directory.tokens.values() if one.expires_ms > now_ms and not one.topic}

@@ -152,9 +152,10 @@ def revoke(
 
 @app.command(help_epilogue="")
 def confirm(owner: str | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Accept the tokens of a restored or recovered cluster, which are refused until then.
+    """Accept the tokens and passwords of a restored or recovered cluster.
 
-    First check corgi token list, and revoke again those whose revocation was lost.
+    Until then, only the passwords of administrators work. First check corgi user list and corgi token list, and repeat
+    the removals, password changes and revocations that were lost.
 
     Example: corgi token confirm prometheus
 
@@ -163,10 +164,10 @@ def confirm(owner: str | None = None, /, *, cluster: ClusterOption = None, outpu
     Parameters
     ----------
     owner
-        Confirm only this user's tokens.
+        Confirm only this user's tokens and password.
     """
     call(cluster, lambda mq: mq.tokens.confirm(owner))
-    report_done(output, {"confirmed": True}, f"confirmed the restored tokens of {owner or 'all users'}")
+    report_done(output, {"confirmed": True}, f"confirmed the restored tokens and passwords of {owner or 'all users'}")
     return Exit.OK
 
 

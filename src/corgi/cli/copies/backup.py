@@ -279,7 +279,7 @@ def restore(
         if aside is not None:
             say(f"the old data is in {aside}; keep it until corgi node safe-to-delete accepts it")
         say("next: restore the other nodes, start all of them without --bootstrap, and run: corgi backup resume")
-        say("the backup's tokens are refused until you have checked them, and run: corgi token confirm")
+        say("the backup's tokens and passwords wait until an administrator checks them, and runs: corgi token confirm")
     return Exit.OK
 
 

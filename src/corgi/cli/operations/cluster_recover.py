@@ -66,7 +66,9 @@ def recover(
         say("next: start this node, and the other members with empty folders and --rejoin or --bootstrap-if-empty")
         say("this node has the only replica until corgi status is healthy")
         if not report["groups"][0]["complete"]:
-            say("revocations may be lost, so tokens are refused until you check them, and run: corgi token confirm")
+            say(
+                "revocations may be lost, so tokens and passwords wait until an administrator runs: corgi token confirm"
+            )
     return Exit.OK
 
 

@@ -463,13 +463,17 @@ def _restore_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
     return [Finding("paused-after-restore", text)] if paused else []
 
 
-def _token_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
-    count = round(max((reply.counters.get("tokens_unconfirmed", 0) for reply in replies), default=0))
+def _token_warnings(replies: Sequence[StatusReply]) -> list[Finding]:
+    refused = [
+        plural(count, noun)
+        for noun, counter in (("token", "tokens_unconfirmed"), ("password", "passwords_unconfirmed"))
+        if (count := round(max((reply.counters.get(counter, 0) for reply in replies), default=0)))
+    ]
     text = (
-        f"since a restore or a recovery, the cluster refuses {plural(count, 'token')}: check corgi token list, and "
-        "run corgi token confirm"
+        f"since a restore or a recovery, the cluster refuses {' and '.join(refused)}: check corgi user list and "
+        "corgi token list, and run corgi token confirm"
     )
-    return [Finding("tokens-unconfirmed", text)] if count else []
+    return [Finding("tokens-unconfirmed", text)] if refused else []
 
 
 def _replication_warnings(plan: Plan | None) -> list[Finding]:

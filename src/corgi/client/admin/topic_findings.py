@@ -42,15 +42,19 @@ def held_job_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
 
 
 def lagging_group_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
-    """Report each consumer group of queue workers that holds space or is idle, once for each topic."""
+    """Report each consumer group that holds space or is idle, once for each topic."""
     unsettled, held = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
-    for one in [one for reply in replies for one in reply.lagging_groups]:
+    lagging = [one for reply in replies for one in reply.lagging_groups]
+    before_tombstones = {(one.topic, one.group) for one in lagging if one.keeps_tombstones}
+    for one in lagging:
         unsettled[one.topic, one.group] += one.unsettled
         held[one.topic, one.group] += one.held
     findings = []
     for (topic, group), count in sorted(unsettled.items()):
         remedy = f"run its workers or, if no topic needs it any longer, run: corgi group delete {shlex.quote(group)}"
-        if held[topic, group]:
+        if (topic, group) in before_tombstones:
+            code, text = "group-holds-space", f"keeps the tombstones of {topic} on disk until it has read them"
+        elif held[topic, group]:
             code, text = "group-holds-space", f"keeps {plural(held[topic, group], 'finished job')} of {topic} on disk"
         else:
             age = format_duration(IDLE_WORKERS_MS / 1000)

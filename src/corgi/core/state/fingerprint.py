@@ -109,8 +109,8 @@ def _plain(thing: object) -> object:
 
 def _as_released(thing: object) -> object:
     """Omit the unused fields of feature levels from 7 on, so that a record has the fingerprint that it had before."""
-    if isinstance(thing, UserRecord) and not thing.old_until_ms:
-        return msgspec.structs.astuple(thing)[: -1 if thing.old_credentials else -2]
+    if isinstance(thing, UserRecord) and not thing.unconfirmed:
+        return msgspec.structs.astuple(thing)[: -1 if thing.old_until_ms else -2 if thing.old_credentials else -3]
     if isinstance(thing, TokenRecord) and not thing.unconfirmed:
         return msgspec.structs.astuple(thing)[:-1]
     if isinstance(thing, Schedule) and not (thing.generation or thing.phase or thing.origin):

@@ -34,7 +34,7 @@ from corgi.core.log.snapshot import encode_snapshot, stem
 from corgi.core.log.writer import BATCH_BYTES_MAX, Journal
 from corgi.core.state.machine import Machine
 from corgi.core.state.metadata.cluster_settings import STORE_LOCATION, STORE_TARGET
-from corgi.core.state.metadata.directory import with_unconfirmed_tokens
+from corgi.core.state.metadata.directory import with_unconfirmed_logins
 from corgi.core.state.metadata.nodes import GroupPlacement, Nodes
 from corgi.core.state.partitions.store_ownership import LOST_MAX
 from corgi.core.state.partitions.stored_objects import Prefix
@@ -171,7 +171,7 @@ def install(path: Path) -> Path | None:
 
 
 def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: int = 0) -> None:
-    """Remove the old nodes and clients from a group's state, and pause its retention, timers and tokens.
+    """Remove the old nodes and clients from a group's state, and pause its retention, timers, tokens and passwords.
 
     ``added_replicas`` is the replica count of a group that was added after the bootstrap. Like all groups,
     it starts on every founder.
@@ -181,7 +181,7 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
         if settled.workers:  # no worker follows to a new cluster id, and delivery would wait for their sessions
             machine.settled.put(key, settled._replace(workers=NOTHING, cancelled=NOTHING))
     machine.windows = {}
-    machine.directory = with_unconfirmed_tokens(machine.directory)
+    machine.directory = with_unconfirmed_logins(machine.directory)
     machine.cursors.coordinators.clear()
     machine.leader_node = machine.leader_ballot = 0
     on_some = 0 < added_replicas < len(founders)

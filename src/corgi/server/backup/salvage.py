@@ -24,7 +24,7 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_origin
 from corgi.broker.membership.moves import REPLICAS
 from corgi.broker.paxos_groups.group import Group
 from corgi.core.state.machine import Machine
-from corgi.core.state.metadata.directory import with_unconfirmed_tokens
+from corgi.core.state.metadata.directory import with_unconfirmed_logins
 from corgi.core.state.metadata.nodes import NodeRecord, Policy, View
 from corgi.server.backup.layout import live_slots
 from corgi.server.backup.old_clients import fence_old_clients
@@ -106,7 +106,7 @@ class Salvage:
         new = Incarnation(os.urandom(16).hex(), (node,), (), old.origin, (*old.replaces, old.id)[-REPLACED_MAX:])
         meta.nodes.commit(self._view(meta.nodes.view, node, members))
         if not self.groups[0].complete:  # a revocation may be lost
-            meta.directory = with_unconfirmed_tokens(meta.directory)
+            meta.directory = with_unconfirmed_logins(meta.directory)
         for group in self.groups:
             fence_old_clients(group.machine)
             group.machine.objects = group.machine.objects.disowned()

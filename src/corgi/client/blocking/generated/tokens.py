@@ -54,10 +54,12 @@ class Tokens:
         self._thread.call(lambda: self._tokens.revoke(token_id))
 
     def confirm(self, user: str | None = None) -> None:
-        """Accept the tokens of a restored backup. First revoke those that were revoked after it was taken.
+        """Accept the tokens and passwords of a restored backup.
+
+        First repeat the revocations, removals of users and changes of passwords since it was taken.
 
         Args:
-            user: Confirm only this user's tokens.
+            user: Confirm only this user's tokens and password.
 
         Raises:
             CorgiError: "unknown-user"; "permission-denied" without the permission to alter the cluster.

@@ -151,9 +151,16 @@ def feature_of(edit: Edit) -> tuple[str, Level] | None:
     return ("ending sessions", levels.OWNERS) if edit.action == "end-sessions" else None
 
 
-def with_unconfirmed_tokens(directory: Directory) -> Directory:
-    """Return the directory after a restore or a recovery, which may lack the latest revocations of tokens."""
-    return replace(directory, tokens={key: replace(one, unconfirmed=True) for key, one in directory.tokens.items()})
+def with_unconfirmed_logins(directory: Directory) -> Directory:
+    """Return the directory after a restore or a recovery, which may lack the latest revocations and passwords.
+
+    Administrators keep their passwords, because somebody has to confirm the rest.
+    """
+    tokens = {key: replace(one, unconfirmed=True) for key, one in directory.tokens.items()}
+    users = {
+        name: replace(one, unconfirmed=bool(one.credentials) and not one.admin) for name, one in directory.users.items()
+    }
+    return replace(directory, tokens=tokens, users=users)
 
 
 def sections(directory: Directory) -> Iterator[bytes]:
@@ -247,7 +254,7 @@ def _copied_users(directory: Directory, records: Sequence[UserRecord], origin: O
         since = max(since, min(record.since, version))
         until_ms = old.old_until_ms if old is not None and old.old_credentials == record.old_credentials else 0
         users[record.name] = replace(
-            record, since=since, sessions_since=sessions_since, origin=origin, old_until_ms=until_ms
+            record, since=since, sessions_since=sessions_since, origin=origin, old_until_ms=until_ms, unconfirmed=False
         )
     if len(users) > limits.USERS_MAX:
         raise CorgiError("directory-full", f"the cluster may have at most {limits.USERS_MAX} users")
@@ -319,6 +326,7 @@ def _update_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
         user,
         credentials=edit.credentials or user.credentials,
         old_credentials=() if edit.credentials else user.old_credentials,
+        unconfirmed=user.unconfirmed and not edit.credentials,
         admin=user.admin if edit.admin is None else edit.admin,
         connections=user.connections if edit.connections == UNCHANGED else edit.connections,
         bytes_per_s=user.bytes_per_s if edit.bytes_per_s == UNCHANGED else edit.bytes_per_s,
@@ -361,7 +369,8 @@ def _with_credentials(directory: Directory, user: UserRecord, credentials: tuple
     is_new = not set(credentials) <= set(user.credentials)
     kept = set() if is_new else set(map(mechanism_of, credentials))
     old = tuple([one for one in user.old_credentials if mechanism_of(one) in kept])
-    return _with_user(directory, replace(user, credentials=credentials, old_credentials=old))
+    unconfirmed = user.unconfirmed and not set(credentials).isdisjoint(user.credentials)
+    return _with_user(directory, replace(user, credentials=credentials, old_credentials=old, unconfirmed=unconfirmed))
 
 
 def _remove_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
@@ -445,13 +454,20 @@ def _revoke_token(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
 
 
 def _confirm_tokens(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
-    """Confirm the restored tokens of a user, or of all."""
-    confirmed = {
+    """Confirm the restored tokens and passwords of a user, or of all."""
+    tokens = {
         key: replace(token, unconfirmed=False)
         for key, token in directory.tokens.items()
         if token.unconfirmed and edit.user in ("", token.user)
     }
-    return replace(directory, tokens={**directory.tokens, **confirmed}) if confirmed else directory
+    users = {
+        name: replace(user, unconfirmed=False)
+        for name, user in directory.users.items()
+        if user.unconfirmed and edit.user in ("", name)
+    }
+    if users:
+        directory = replace(directory, users={**directory.users, **users})
+    return replace(directory, tokens={**directory.tokens, **tokens}) if tokens else directory
 
 
 _EDITS: dict[str, Callable[[Directory, Edit, int], Directory]] = {
