@@ -19,6 +19,7 @@ from benchmarks.client_encode import connected
 import corgi
 from corgi.base import levels
 from corgi.base.ids import NodeId, Offset
+from corgi.base.jobs.origin_headers import DEDUP_ID
 from corgi.base.jobs.settlements import Cause
 from corgi.base.records import encode_batch
 from corgi.broker.node.node import Node
@@ -159,11 +160,14 @@ def test_calls_per_batched_request() -> None:
 @pytest.mark.parametrize(("kind", "calls_max"), [("delayed", 81), ("deduplicated", 99), ("atomic", 56)])
 def test_calls_per_batched_request_of_other_publishes(kind: str, calls_max: int) -> None:
     cluster, node, topic, session = three_nodes(delays="true")
-    batch = a_batch(b"x" * 100)
+    tokens = [b"a%011d" % number for number in range(MANY)]
+    batches = [
+        encode_batch([(b"key", b"x" * 100, [(DEDUP_ID, token)], 0)]) if kind == "deduplicated" else a_batch(b"x" * 100)
+        for token in tokens
+    ]
     work = Work()
     with work.counted():
-        for number in range(MANY):
-            token = b"a%011d" % number
+        for number, (token, batch) in enumerate(zip(tokens, batches, strict=True)):
             requests = {
                 "delayed": PublishLater(token, topic, 0, len(batch), delay_ms=100_000),
                 "deduplicated": PublishOnce(token, topic, 0, len(batch), dedup_id=token, window_ms=1_000),

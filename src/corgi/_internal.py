@@ -52,6 +52,7 @@ from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.dropped_receipts import ReceiptOwner, receipt_owner
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
+from corgi.client.publish.once import CopyId
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of, publish_unowned
 from corgi.client.publish.timers import due_time, same_timer
@@ -104,6 +105,7 @@ __all__ = [
     "Calls",
     "CheckpointTable",
     "Connecting",
+    "CopyId",
     "Draft",
     "Fate",
     "Guard",

@@ -392,6 +392,12 @@ async def test_an_idempotency_key_makes_a_retry_safe(site: Site, other: httpx.As
     assert sorted([one["value"] for one in (await other.get(f"{topic}/messages")).json()["messages"]]) == list("abc")
 
 
+async def test_an_idempotency_key_applies_to_one_key(site: Site) -> None:
+    url, headers = f"{await new_topic(site, partitions=1)}/messages", {"idempotency-key": "1"}
+    replies = [await site.http.post(f"{url}?key={key}", content="a", headers=headers) for key in ("ada", "bob", "ada")]
+    assert [reply.json().get("duplicate") for reply in replies] == [None, None, True]
+
+
 async def test_a_schedule_can_be_put_listed_and_deleted(site: Site) -> None:
     topic = await new_topic(site, delays=True)
     created = await site.http.put(f"{topic}/schedules/leap-day", json={"cron": "0 0 29 2 *", "value": "x"})

@@ -221,7 +221,16 @@ def test_purged_job_stays_purged_when_its_handler_rejects_it():
 
 
 def test_two_calls_free_one_id():
-    JobRun.check(Publish(1, named=True), Together(FreeDedupId("published-a", "a"), FreeDedupId("published-a", "a")))
+    JobRun.check(Publish(1, named=True), Together(FreeDedupId("published", "a"), FreeDedupId("published", "a")))
+
+
+def test_debounced_argument_needs_a_key():
+    JobRun.check(InvalidCall("debounce"), features=["results", "keyless", "delays"])
+
+
+def test_id_applies_to_one_key():
+    first, again = ([Publish(job, key, named=True) for job, key in enumerate("abc", start)] for start in (1, 4))
+    JobRun.check(*first, FreeDedupId("published", "b"), *again)
 
 
 def test_cancellation_reaches_a_reopened_job_and_its_copy():
@@ -471,7 +480,7 @@ def test_caller_does_not_expire_a_job_whose_lease_is_being_restored():
             after_ms=8,
         ),
         Publish(job=17, key="c", kind="y", plan="ack", delay_s=14.0, named=True),
-        FreeDedupId(name="submitted-a", key="a"),
+        FreeDedupId(name="submitted", key="a"),
         Publish(job=19, key="b", kind="y", expires=True, delay_s=36000.0),
         Settle(job=4, verdict="retry", wait_s=16.0),
         Publish(job=21, plan="reject", submit=True, expires=True),

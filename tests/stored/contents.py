@@ -1208,12 +1208,28 @@ async def check_level_11(mq, prefix):
     await _check_generated(mq, f"{prefix}-generated")
 
 
+async def _write_keyed_ids(mq, topic):
+    await mq.topics.create(topic, kind="tasks")
+    for key in ("ada", "bob"):
+        await mq.submit(topic, key, key=key, dedup_id="1", dedup_for="30d")
+    await mq.submit(topic, "named", name="order-1")
+
+
+async def _check_keyed_ids(mq, topic):
+    jobs = [await mq.submit(topic, "again", key=key, dedup_id="1") for key in ("ada", "bob")]
+    assert [job.duplicate for job in jobs] == [True, True]
+    assert jobs[0].id != jobs[1].id
+    assert (await mq.named(topic, "order-1").status()).state == "ready"
+
+
 async def write_level_12(mq, prefix):
     """Write the records of level 12."""
+    await _write_keyed_ids(mq, f"{prefix}-keyed-ids")
 
 
 async def check_level_12(mq, prefix):
     """Check and use what ``write_level_12`` stored."""
+    await _check_keyed_ids(mq, f"{prefix}-keyed-ids")
 
 
 WRITERS = {

@@ -2,7 +2,8 @@
 
 ``mail/0@17~TOKEN`` is a stored job, and ``mail/0/TIMER~TOKEN~DUE`` a delayed one. ``mail~TOKEN`` is the ID of a job
 that was submitted through an outbox, before it had a position; ``JobWatch.locate`` finds that. An ID never changes.
-``mail~name=NAME`` stands for the job that has this name, and is located in the same way.
+``mail~name=NAME`` stands for the job that has this name, and is located in the same way. The ID of another user's job
+may have the token ``WITHHELD``, and then serves only to send values.
 """
 
 import re
@@ -15,6 +16,7 @@ from corgi.base.jobs.job_results import (
     JOB_NAME_CHARACTERS_MAX,
     TOKEN,
     TOKEN_CHARACTERS,
+    WITHHELD,
     offset_in,
     token_of,
 )
@@ -106,6 +108,13 @@ def parse_id(id_: object) -> JobAddress:
         return named(found[1], found[2])
     hint = "use the id of the job that mq.submit has returned, or TOPIC~name=NAME"
     raise CorgiError("invalid-argument", f"{id_!r:.300} is not the ID of a submitted job", hint=hint)
+
+
+def check_not_withheld(address: JobAddress) -> None:
+    """Raise "permission-denied" for a job whose token the cluster has withheld from this user."""
+    if address.query.token == WITHHELD:
+        hint = f"use the ID that its submitter has, or log in as a user who may read {address.topic!r}"
+        raise CorgiError("permission-denied", "another user has submitted or named this job", hint=hint)
 
 
 def unlocated(topic: str, token: bytes) -> JobAddress:

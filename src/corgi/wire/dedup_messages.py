@@ -26,7 +26,8 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
 
     Attributes:
         token: Random, and the same for all attempts of one call. It is the id of a timer without a name.
-        dedup_id: Refuses other calls with this ID in this partition for ``window_ms``.
+        dedup_id: Refuses other calls with this ID in this partition for ``window_ms``. If the batch is one uncompressed
+            message with the ID in its header `corgi-dedup-id`, it refuses only calls with the same key.
         due_ms: The due time of a delayed message. If it is -1, ``delay_ms`` applies, unless that is -1 too.
         timer_name: Refuses other calls with this name in this partition while the timer is pending.
         settled_for: If set, these ``cleanup_groups`` and all undeclared groups do not get the message.
@@ -80,7 +81,8 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
 class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The result of the first publish: its ``offset``, or else the ``timer`` id and ``due_ms``.
 
-    ``token`` is that publish's token. It is empty if a timer's name was in use.
+    ``token`` is that publish's token. It is empty if a timer's name was in use. It and ``timer`` are zeros for a job
+    of another user (ADR 105).
     """
 
     TYPE: ClassVar[int] = 236
@@ -163,9 +165,9 @@ def _check_items(request: PublishEach | PublishEachLater) -> None:
 
 
 class FreeDedupId(WireRequest, frozen=True, array_like=True, gc=False):
-    """Ends the window of a deduplication ID, if the publish with the token ``holder`` still has it.
+    """Ends the window of a deduplication ID, if the publish that ``holder`` identifies still has it.
 
-    Without a ``holder``, it changes nothing, and the reply names the present one.
+    Without a ``holder``, it changes nothing, and the reply names the present one. ``key`` is the message's key.
     """
 
     TYPE: ClassVar[int] = 280
@@ -174,6 +176,7 @@ class FreeDedupId(WireRequest, frozen=True, array_like=True, gc=False):
     dedup_id: bytes
     holder: bytes | None = None
     timeout_ms: int = 10_000
+    key: bytes | None = None
 
     @override
     def check(self) -> None:

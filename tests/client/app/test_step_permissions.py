@@ -149,6 +149,7 @@ async def test_worker_names_its_job_without_the_right_to_publish(users):
 
     await users["web"].submit(FLOW, None)
     await app.run(users["lone-worker"], until_idle=True)
-    assert (await users["web"].named(FLOW, "reference").status()).state == "succeeded"
+    assert (await users["lone-worker"].named(FLOW, "reference").status()).state == "succeeded"
+    assert (await error_of(users["web"].named(FLOW, "reference").status())).code == "permission-denied"
     assert (await error_of(users["lone-worker"].submit(FLOW, None, name="n"))).code == "permission-denied"
     assert (await error_of(users["stranger"].named(FLOW, "reference").status())).code == "permission-denied"

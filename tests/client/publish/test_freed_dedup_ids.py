@@ -6,6 +6,7 @@ import pytest
 
 import corgi
 from corgi.client.transport import dedup_ids
+from corgi.client.transport.requests import route_of
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
@@ -33,12 +34,15 @@ async def test_expired_id_is_not_in_use_on_an_idle_cluster(mq, name):
     assert not await mq.topics.free_dedup_id(name, "a")
 
 
-async def test_topic_with_keys_needs_the_key_or_the_partition(mq, name):
+async def test_topic_with_keys_needs_the_key(mq, name):
     await mq.topics.create(name, partitions=4, queues=True)
     receipt = await mq.publish(name, b"job", key="user", dedup_id="a")
     with pytest.raises(corgi.CorgiError, match="give the key with which the ID 'a' was published"):
         await mq.topics.free_dedup_id(name, "a")
-    assert await mq.topics.free_dedup_id(name, "a", partition=receipt.partition)
+    route = await route_of(mq._shell, name)
+    with pytest.raises(corgi.CorgiError, match="which the request lacks"):  # as from an SDK that never sends it
+        await dedup_ids.free_id(mq._shell, route, receipt.partition, b"a", None)
+    assert await mq.topics.free_dedup_id(name, "a", key="user")
 
 
 async def test_late_copy_of_the_request_spares_the_replacement(mq, name, monkeypatch):

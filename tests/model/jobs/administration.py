@@ -418,6 +418,7 @@ class InvalidCall(Step):
         ("reset", "unknown-partition"),
         ("purge", "unknown-group"),
         ("kind", "topic-exists"),
+        ("debounce", "invalid-argument"),
     )
 
     call: str
@@ -452,6 +453,8 @@ class InvalidCall(Step):
                 await mq.queues.purge_all(TOPIC, group="misspelt")
             case "kind":
                 await mq.topics.create(TOPIC, kind="table", exist_ok=True)
+            case "debounce":  # with an argument, it needs a key or a timer_id
+                await mq.submit(TOPIC, "0", debounce="1s")
 
 
 STEPS = (

@@ -71,9 +71,12 @@ class Publish(_Publishing):
 
     @property
     def name(self):
-        """All keys share a timer_id, which applies to each of them separately."""
-        name = "submitted" if self.submit else "published"
-        return name if self.delay_s else f"{name}-{self.key}"
+        """All keys share a timer_id and a dedup_id, which apply to each of them separately."""
+        return "submitted" if self.submit else "published"
+
+    def dedup_id(self, state):
+        """With cleanup, the topic is an SQS FIFO queue, in which the keys of a partition share their IDs."""
+        return f"{self.name}-{self.key}" if state.has("cleanup") else self.name
 
     def applies(self, state):
         needs = {"results": self.submit, "priorities": self.priority, "keyless": self.key is None}
@@ -95,9 +98,9 @@ class Publish(_Publishing):
             state.cancel_timers(pending)
             state.timer_names[self.job] = self.name, self.key
         elif self.named:
-            if self.name in state.dedup_ids:
+            if (self.dedup_id(state), self.key) in state.dedup_ids:
                 return "duplicate"
-            state.dedup_ids[self.name] = self.key
+            state.dedup_ids[self.dedup_id(state), self.key] = None
         if self.submit:
             state.callers[self.job] = Caller()
         state.add(job)
@@ -117,7 +120,7 @@ class Publish(_Publishing):
         if self.named and self.delay_s:
             options |= {"timer_id": self.name, "replace": self.replace}
         elif self.named:
-            options |= {"dedup_id": self.name, "dedup_for": "1h"}
+            options |= {"dedup_id": self.dedup_id(state), "dedup_for": "1h"}
         if self.submit:
             receipt = await run.mq.submit(TOPIC, str(self.job), **options)
         else:
@@ -185,15 +188,16 @@ class FreeDedupId(Step):
 
     @classmethod
     def draw(cls, chance, state, run):
-        used = pick(chance, state.dedup_ids.items())
+        used = pick(chance, state.dedup_ids)
         return used and cls(*used)
 
     def apply(self, state):
         """Return whether the ID was in use during the call. That can hold for two calls at once."""
-        if self.name not in state.dedup_ids:
-            return self.name in state.freed_ids and either()
-        del state.dedup_ids[self.name]
-        state.freed_ids.add(self.name)
+        used = self.name, self.key
+        if used not in state.dedup_ids:
+            return used in state.freed_ids and either()
+        del state.dedup_ids[used]
+        state.freed_ids.add(used)
         return True
 
     async def perform(self, run, state):

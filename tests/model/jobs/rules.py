@@ -44,8 +44,8 @@ class JobModel(State, kw_only=True):
     timer_names: dict[int, tuple[str, str | None]] = field(default_factory=dict)  # with keys; also of ended timers
     prepared: dict[int, Job] = field(default_factory=dict)
     schedules: dict[str, Schedule] = field(default_factory=dict)
-    dedup_ids: dict[str, str | None] = field(default_factory=dict)  # with their keys
-    freed_ids: set[str] = field(default_factory=set)  # during this step
+    dedup_ids: dict[tuple[str, str | None], None] = field(default_factory=dict)  # with their keys, in order
+    freed_ids: set[tuple[str, str | None]] = field(default_factory=set)  # during this step
     groups: dict[str, Group] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     callers: dict[int, Caller] = field(default_factory=dict)

@@ -30,6 +30,7 @@ NOT_STARTED = b"expired"
 SUPPLEMENT = "corgi-supplement"  # on any record with a typed value: what its encoding lacks, which only SDKs read
 
 TOKEN_CHARACTERS = 24
+WITHHELD = b"0" * TOKEN_CHARACTERS  # replaces the token of another user's job in a reply (ADR 105)
 RESULT_BYTES_MAX = 512 * KIB
 SUPPLEMENT_BYTES_MAX = 256 * KIB
 PROGRESS_BYTES_MAX = 4 * KIB

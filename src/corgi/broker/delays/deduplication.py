@@ -5,17 +5,19 @@ from functools import partial
 from hashlib import blake2b
 from typing import override
 
+from corgi.base import levels
 from corgi.base.auth.access import Operation
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.cluster.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.jobs.job_results import TOKEN
-from corgi.base.jobs.origin_headers import UNIQUE
+from corgi.base.jobs.origin_headers import DEDUP_ID, UNIQUE
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
+from corgi.broker.access.submitters import digest_of_token, may_learn_token, submitter_of
 from corgi.broker.delays import rules
 from corgi.broker.delays.requests import TIMER, check_repeatable, due_time
 from corgi.broker.delays.timer_names import TimerNames
@@ -37,9 +39,20 @@ from corgi.broker.service.validation import (
 )
 from corgi.broker.service.waits import submit, write
 from corgi.core.state.data_records import data_record
-from corgi.core.state.delays.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
+from corgi.core.state.delays.dedup import (
+    ID_BYTES,
+    TOKEN_BYTES,
+    DedupEntry,
+    Freed,
+    KeyedEntry,
+    Published,
+    RetryEntry,
+    UniqueEntry,
+    portable_key,
+)
 from corgi.core.state.delays.timer_keys import is_topic_key, name_holders, public_id
 from corgi.core.state.delays.timers import encode_timer, timer_record
+from corgi.core.state.metadata.topics import Topic
 from corgi.core.state.outcomes import Outcome
 from corgi.core.state.queues.unique_names import has_ended, name_key, plain_messages
 from corgi.wire.dedup_messages import (
@@ -53,6 +66,10 @@ from corgi.wire.dedup_messages import (
 
 DUPLICATE = BY_CODE["duplicate"].number
 _OF_SOME_ITEMS = (DUPLICATE, UNSETTLED, BY_CODE["too-many-dedup-ids"].number)  # refusals that others might not get
+_FIFO_SUFFIX, _SQS_GROUP = ".fifo", "sqs"  # SQS defines the scope of the IDs in such a queue
+
+Claim = tuple[bytes, tuple[bytes, ...]]  # the token and the keys of an entry
+First = tuple[Published, bytes]  # the publish that refuses an entry, and its submitter
 
 
 class Deduplication(Service):
@@ -73,7 +90,8 @@ class Deduplication(Service):
         route = self._router.to_publish(message.topic, message.partition)
         check_plain_batch(payload)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
-        dedup_entry = self._entry(message, plain_messages(payload) if message.unique else ())
+        messages = plain_messages(payload) if message.unique or message.dedup_id else ()
+        dedup_entry = self._entry(client, route, message, messages)
         now_ms, due_ms = self._host.wall_ms(), dedup_entry.due_ms
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         named, candidate = b"", None
@@ -86,7 +104,7 @@ class Deduplication(Service):
             timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
             body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(dedup_entry)])
         if candidate is not None:
-            reply = self._beside_earlier(route, message, dedup_entry, named, bytes(payload), body)
+            reply = self._beside_earlier(client, route, message, dedup_entry, named, bytes(payload), body)
             self._host.driver.spawn(answer(client, correlation, reply, PublishOnceReply))
             return
         if route.check_size is not None and not _is_duplicate(self._host.groups[route.group], dedup_entry, named):
@@ -94,7 +112,7 @@ class Deduplication(Service):
 
         def applied(outcome: Outcome) -> None:  # a hot path, so only a refusal starts a coroutine
             if outcome.error:
-                reply = self._after_refusal(route.group, message, dedup_entry, named, outcome)
+                reply = self._after_refusal(client, route.group, message, dedup_entry, named, outcome)
                 self._host.driver.spawn(answer(client, correlation, reply, PublishOnceReply))
             elif not client.closed:
                 client.reply(
@@ -111,13 +129,14 @@ class Deduplication(Service):
         """Raises CorgiError if the request is refused before anything is proposed."""
         route = self._router.to_publish(message.topic, message.partition)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
-        entries, append = self._merged(route, message, payload)
+        entries, append = self._merged(client, route, message, payload)
         if not has_capacity(route):
-            return self._known_results(route.group, message, entries)
-        return self._store_each(route.group, message, entries, encode_data([append], (), [*map(data_record, entries)]))
+            return self._known_results(client, route.group, message, entries)
+        body = encode_data([append], (), [*map(data_record, entries)])
+        return self._store_each(client, route.group, message, entries, body)
 
     def _merged(
-        self, route: PartitionRoute, message: PublishEach, payload: memoryview
+        self, client: ClientSession, route: PartitionRoute, message: PublishEach, payload: memoryview
     ) -> tuple[list[DedupEntry], tuple[TopicId, int, Buffer]]:
         """Check the items, and return their entries and one batch with their messages or timers. Raises CorgiError."""
         entries: list[DedupEntry] = []
@@ -125,8 +144,8 @@ class Deduplication(Service):
         now_ms, is_delayed = self._host.wall_ms(), message.items[0].is_delayed
         batches = split_items(payload, [item.length for item in message.items])
         for item, batch in zip(message.items, batches, strict=True):
-            messages = read_batch(batch, checked=True) if item.unique or not is_delayed else ()
-            entries.append(entry := self._entry(item, messages))
+            messages = read_batch(batch, checked=True) if item.unique or item.dedup_id or not is_delayed else ()
+            entries.append(entry := self._entry(client, route, item, messages))
             if not is_delayed:
                 records += [(one.key, one.value, one.headers, one.timestamp) for one in messages]
             else:
@@ -139,12 +158,12 @@ class Deduplication(Service):
         return entries, (message.topic, message.partition, merged)
 
     async def _store_each(
-        self, group: GroupId, message: PublishEach, entries: Sequence[DedupEntry], body: bytes
+        self, client: ClientSession, group: GroupId, message: PublishEach, entries: Sequence[DedupEntry], body: bytes
     ) -> PublishEachReply:
         wait_s = timeout_s(message.timeout_ms)
         outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
         if outcome.error in _OF_SOME_ITEMS:
-            return await self._known_results(group, message, entries)
+            return await self._known_results(client, group, message, entries)
         if outcome.error:
             raise error_from_number(outcome.error, outcome.detail)
         first, time_ms = outcome.appends[0].base_offset, outcome.timestamp_ms
@@ -152,24 +171,65 @@ class Deduplication(Service):
         return PublishEachReply(OK, "", tuple(results))
 
     async def _known_results(
-        self, group: GroupId, message: PublishEach, entries: Sequence[DedupEntry]
+        self, client: ClientSession, group: GroupId, message: PublishEach, entries: Sequence[DedupEntry]
     ) -> PublishEachReply:
         """Answer a request that has stored nothing, with the results of earlier attempts and of earlier publishes."""
-        asked = tuple([DedupEntry(one.id, one.token, one.window_ms, portable=one.portable) for one in entries])
-        found = await self._queries.query_one(REFUSING, group, asked, timeout_s(message.timeout_ms))
-        firsts = zip(message.items, found or [None] * len(entries), strict=True)
+        found = await self._refusing(client, group, message, entries)
+        firsts = zip(message.items, found, strict=True)
         return PublishEachReply(OK, "", tuple([first and self._reply(item, b"", first) for item, first in firsts]))
 
-    def _entry(self, message: PublishOnce, messages: Sequence[DecodedRecord]) -> DedupEntry:
-        """Return the entry of a publish. Only a unique job needs its ``messages``. Raises CorgiError."""
-        due_ms = due_time(self._host, message)
-        fields = _table_id(message), message.token, message.window_ms, due_ms, _portable_key(message)
+    async def _refusing(
+        self, client: ClientSession, group: GroupId, message: PublishOnce | PublishEach, entries: Sequence[DedupEntry]
+    ) -> Sequence[Published | None]:
+        """Return the publish that refuses each entry, without the tokens that the client may not learn."""
+        wait_s, level = timeout_s(message.timeout_ms), self._host.groups[group].level
+        if level < levels.KEYED_IDS:  # Until level 12: older nodes answer only this query.
+            asked = tuple([DedupEntry(one.id, one.token, one.window_ms, portable=one.portable) for one in entries])
+            return await self._queries.query_one(REFUSING, group, asked, wait_s) or [None] * len(entries)
+        topic = self._topic(message.topic)
+
+        def disclosed(entry: DedupEntry, first: Published, submitter: bytes) -> Published:
+            is_open = first.token == entry.token or may_learn_token(client, topic.name, submitter)
+            return first if is_open else first._replace(token=bytes(TOKEN_BYTES))
+
+        claims = tuple([(entry.token, entry.keys(level)) for entry in entries])
+        found = await self._queries.query_one(FIRSTS, group, claims, wait_s) or [None] * len(entries)
+        return [first and disclosed(entry, *first) for entry, first in zip(entries, found, strict=True)]
+
+    def _entry(
+        self, client: ClientSession, route: PartitionRoute, message: PublishOnce, messages: Sequence[DecodedRecord]
+    ) -> DedupEntry:
+        """Return the entry of a publish. Only a unique name or an ID needs the ``messages``. Raises CorgiError.
+
+        An application's ID is also a header of its message. The ID of a letter's copy is not, and ignores the key.
+        """
+        due_ms, portable = due_time(self._host, message), _portable_key(message)
+        fields = _table_id(message), message.token, message.window_ms, due_ms, portable
         if message.settled_for is not None:
             return RetryEntry(*fields, message.topic, message.partition, message.settled_for)
-        return UniqueEntry(*fields, self._unique_name(message, messages)) if message.unique else DedupEntry(*fields)
+        if message.unique:
+            return UniqueEntry(*fields, self._unique_name(message, messages))
+        is_of_application = len(messages) == 1 and (DEDUP_ID, message.dedup_id) in messages[0].headers
+        if not is_of_application:
+            return DedupEntry(*fields)
+        if (group := self._host.groups[route.group]).level < levels.KEYED_IDS:
+            if group.is_gated:  # a new Paxos group would apply the command only after it has risen
+                raise levels.not_served()
+            return DedupEntry(*fields)  # Until level 12: an ID applies to its whole partition.
+        topic = self._host.meta.topics.by_id.get(message.topic) or self._topic(message.topic)  # saves a call
+        is_fifo = topic.name.endswith(_FIFO_SUFFIX) and _SQS_GROUP in topic.settings.cleanup_groups
+        submitter = submitter_of(client) if topic.settings.results_group else b""
+        return KeyedEntry(*fields, portable if is_fifo else _keyed_key(portable, messages[0].key), submitter)
 
     async def _beside_earlier(
-        self, route: PartitionRoute, message: PublishOnce, entry: DedupEntry, named: bytes, batch: bytes, body: bytes
+        self,
+        client: ClientSession,
+        route: PartitionRoute,
+        message: PublishOnce,
+        entry: DedupEntry,
+        named: bytes,
+        batch: bytes,
+        body: bytes,
     ) -> PublishOnceReply:
         """Start a named timer, unless one from before feature level 11 has its name and its message's key."""
         group, wait_s = route.group, timeout_s(message.timeout_ms)
@@ -180,11 +240,17 @@ class Deduplication(Service):
             check_capacity(route, memoryview(batch))
         outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
         if outcome.error:
-            return await self._after_refusal(group, message, entry, named, outcome)
+            return await self._after_refusal(client, group, message, entry, named, outcome)
         return _stored(entry, named, -1, outcome.timestamp_ms)
 
+    def _topic(self, topic: TopicId) -> Topic:
+        """Raises CorgiError if the partition has opened here before this node has learned of its topic."""
+        if (found := self._host.meta.topics.by_id.get(topic)) is None:
+            raise CorgiError("partition-not-open", f"this node does not know a topic with the id {topic} yet")
+        return found
+
     def _unique_name(self, message: PublishOnce, messages: Sequence[DecodedRecord]) -> bytes:
-        if not self._host.meta.topics.by_id[message.topic].settings.results_group:
+        if not self._topic(message.topic).settings.results_group:
             raise CorgiError("invalid-argument", "unique needs a topic that was created with results")
         headers = dict(messages[0].headers) if len(messages) == 1 else {}
         if headers.get(UNIQUE) and headers.get(TOKEN) == message.token.hex().encode():
@@ -192,16 +258,23 @@ class Deduplication(Service):
         raise CorgiError("invalid-argument", "unique needs one uncompressed job, with its name and the request's token")
 
     async def _after_refusal(
-        self, group: GroupId, message: PublishOnce, dedup_entry: DedupEntry, named: bytes, outcome: Outcome
+        self,
+        client: ClientSession,
+        group: GroupId,
+        message: PublishOnce,
+        dedup_entry: DedupEntry,
+        named: bytes,
+        outcome: Outcome,
     ) -> PublishOnceReply:
         """Return the result of the first publish, or raise the error of the command."""
         wait_s = timeout_s(message.timeout_ms)
         first: Published | None = None
         if outcome.error == DUPLICATE and isinstance(dedup_entry, UniqueEntry):
             first = await self._queries.query_one(UNIQUE_JOB, group, (dedup_entry.id, dedup_entry.name), wait_s)
+        elif outcome.error == DUPLICATE and message.dedup_id:
+            [first] = await self._refusing(client, group, message, [dedup_entry])
         elif outcome.error == DUPLICATE:
-            keys = dedup_entry.id + dedup_entry.portable
-            first = await self._queries.query_one(PUBLISHED, group, keys, wait_s)
+            first = await self._queries.query_one(PUBLISHED, group, dedup_entry.id, wait_s)
         elif outcome.error == UNSETTLED and named and outcome.appends:
             named, first = await self._name_holder(group, named, wait_s)
         else:
@@ -236,14 +309,25 @@ class Deduplication(Service):
     async def free(self, client: ClientSession, message: FreeDedupId) -> FreeDedupIdReply:
         route = self._router.to_write(message.topic, message.partition)
         check_not_mirrored(route)
-        keys = _portable_key(message), _table_id(message)
         wait_s = timeout_s(message.timeout_ms)
-        if message.holder is None:  # the command advances the elapsed time, against which windows end
-            await write(self._host, route.group, CommandKind.BARRIER, b"", timeout_s=wait_s)
-            holder = await self._queries.query_one(HOLDER, route.group, keys, wait_s)
-            return FreeDedupIdReply(OK, "", holder)
-        body = encode_data([], records=[data_record(Freed(keys, message.holder))])
-        await write(self._host, route.group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.GUARDED)
+        # The command advances the elapsed time, against which windows end.
+        await write(self._host, route.group, CommandKind.BARRIER, b"", timeout_s=wait_s)
+        keys: tuple[bytes, ...] = _portable_key(message), _table_id(message)
+        # Until level 12: no ID has a key, and older nodes expect the holder's token instead of its digest.
+        if is_keyed := self._host.groups[route.group].level >= levels.KEYED_IDS:
+            keys = _keyed_key(keys[0], message.key), *keys
+        token = await self._queries.query_one(HOLDER, route.group, keys, wait_s)
+        if token is None:
+            needs_key = route.keyed or (route.queues is not None and not route.keyless)
+            if is_keyed and needs_key and message.key is None and message.holder is None:
+                text = "a deduplication ID applies to one key, which the request lacks; SDKs send it from 0.12.0 on"
+                raise CorgiError("invalid-argument", text)
+            return FreeDedupIdReply(OK)
+        if message.holder is None:
+            return FreeDedupIdReply(OK, "", digest_of_token(token) if is_keyed else token)
+        if message.holder in (token, digest_of_token(token)):
+            body = encode_data([], records=[data_record(Freed(keys, token))])
+            await write(self._host, route.group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.GUARDED)
         return FreeDedupIdReply(OK)
 
     @override
@@ -258,12 +342,12 @@ def _stored(entry: DedupEntry, named: bytes, offset: int, time_ms: int) -> Publi
     return PublishOnceReply(OK, "", False, -1, time_ms, public_id(named) or entry.token, entry.due_ms, entry.token)
 
 
-def _first_with(group: PaxosGroup, entry: DedupEntry) -> Published | None:
-    """Return the publish that has the entry's token, or holds its ID."""
+def _first_with(group: PaxosGroup, token: bytes, keys: Sequence[bytes]) -> Published | None:
+    """Return the publish that has an entry's token, or holds one of its keys."""
     machine = group.machine
-    for key in entry.keys(machine.level):
+    for key in keys:
         first = machine.dedup_ids.find(key)
-        if first is not None and (first.token == entry.token or machine.dedup_ids.holder(key, machine.elapsed_ms)):
+        if first is not None and (first.token == token or machine.dedup_ids.holder(key, machine.elapsed_ms)):
             return first
     return None
 
@@ -271,7 +355,7 @@ def _first_with(group: PaxosGroup, entry: DedupEntry) -> Published | None:
 def _is_duplicate(group: PaxosGroup, entry: DedupEntry, named: bytes) -> bool:
     """Return whether this node's replica has the publish's token, its deduplication ID or its timer's name."""
     machine = group.machine
-    if _first_with(group, entry) is not None:
+    if _first_with(group, entry.token, entry.keys(machine.level)) is not None:
         return True
     if isinstance(entry, UniqueEntry):
         ids = machine.dedup_ids
@@ -292,15 +376,27 @@ def _portable_key(message: PublishOnce | FreeDedupId) -> bytes:
     return portable_key(message.topic, message.partition, blake2b(message.dedup_id, digest_size=ID_BYTES).digest())
 
 
+def _keyed_key(portable: bytes, key: bytes | None) -> bytes:
+    """Narrow the portable key of an ID to one message key."""
+    scoped = portable[-ID_BYTES:] + (b"-" if key is None else b"+" + key)
+    return portable[:-ID_BYTES] + blake2b(scoped, digest_size=ID_BYTES, person=b"keyed").digest()
+
+
 def _published(group: PaxosGroup, keys: bytes) -> Iterator[Published | None]:
-    """``keys`` is an entry's id, followed by its portable key if it has one. That entry is always the later one."""
+    """``keys`` is an entry's id. Until level 12: older nodes append its portable key, whose entry is the later one."""
     ids = group.machine.dedup_ids
     yield ids.find(keys[ID_BYTES:]) or ids.find(keys[:ID_BYTES])
 
 
 def _refusing(group: PaxosGroup, entries: tuple[DedupEntry, ...]) -> Iterator[tuple[Published | None, ...]]:
+    """Until level 12: like ``_firsts``, without the submitters."""
+    yield tuple([_first_with(group, entry.token, entry.keys(group.machine.level)) for entry in entries])
+
+
+def _firsts(group: PaxosGroup, claims: tuple[Claim, ...]) -> Iterator[tuple[First | None, ...]]:
     """Yield one row, with the publish that refuses each entry: its own earlier attempt, or the holder of its ID."""
-    yield tuple([_first_with(group, entry) for entry in entries])
+    found = [(_first_with(group, token, keys), keys[0]) for token, keys in claims]
+    yield tuple([first and (first, group.machine.dedup_ids.submitter(key, first.token)) for first, key in found])
 
 
 def _unique_job(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[Published | None]:
@@ -311,7 +407,7 @@ def _unique_job(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[Publis
     yield latest if first is None or (latest is not None and latest.token == first.token) else first
 
 
-def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | None]:
+def _holder(group: PaxosGroup, keys: tuple[bytes, ...]) -> Iterator[bytes | None]:
     machine = group.machine
     holders = [machine.dedup_ids.holder(key, machine.elapsed_ms) for key in keys]
     yield next(filter(None, holders), None)
@@ -319,5 +415,6 @@ def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | No
 
 PUBLISHED = QueryKind(30, bytes, Published, _published)
 REFUSING = QueryKind(66, tuple[DedupEntry, ...], tuple[Published | None, ...], _refusing)
-HOLDER = QueryKind(40, tuple[bytes, bytes], bytes, _holder)
+FIRSTS = QueryKind(75, tuple[Claim, ...], tuple[First | None, ...], _firsts)
+HOLDER = QueryKind(40, tuple[bytes, ...], bytes, _holder)
 UNIQUE_JOB = QueryKind(61, tuple[bytes, bytes], Published, _unique_job)

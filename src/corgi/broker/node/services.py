@@ -25,7 +25,7 @@ from corgi.broker.consumers.started_groups import StartedGroups
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.consumers.waiting import waiting_query
 from corgi.broker.delays.debouncing import Debouncing
-from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, REFUSING, UNIQUE_JOB, Deduplication
+from corgi.broker.delays.deduplication import FIRSTS, HOLDER, PUBLISHED, REFUSING, UNIQUE_JOB, Deduplication
 from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.replanning import Replanning
@@ -162,6 +162,7 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     STARTED,
     PUBLISHED,
     REFUSING,
+    FIRSTS,
     HOLDER,
     UNIQUE_JOB,
     SCHEDULES,

@@ -26,6 +26,12 @@ DEDUP_FOR_DEFAULT = "10m"
 Fields = tuple[bytes | None, bytes | None, Sequence[Header]]  # a key, a value and headers
 
 
+class CopyId(str):
+    """The deduplication ID of a letter's copy. It is not a header of the message, so it ignores the key."""
+
+    __slots__ = ()
+
+
 class Once(NamedTuple):
     """The arguments of ``publish`` that deduplicate or delay a message."""
 
@@ -139,7 +145,9 @@ def _draft(
     delay_ms, due_ms = due_time(once.delay, once.deliver_at)
     expected_ms = int(shell.wall() * 1000) + delay_ms if due_ms < 0 else due_ms
     # A copy of a consumed message carries the header of the publish that it came from.
-    headers = [header for header in headers if header[0] != DEDUP_ID] + [(DEDUP_ID, id_)] * bool(id_)
+    headers = [header for header in headers if header[0] != DEDUP_ID]
+    if id_ and not isinstance(once.dedup_id, CopyId):
+        headers.append((DEDUP_ID, id_))
     if unique:
         headers = [header for header in headers if header[0] != UNIQUE] + [(UNIQUE, unique)]
     batch = encode_batch([(key, value, headers, expected_ms if timestamp is None else milliseconds(timestamp))])

@@ -150,7 +150,7 @@ class Publisher:
             timeout: A limit for the whole call. It defaults to the client's `publish_timeout`.
             delay: Store the message now, and make it visible after this duration.
             deliver_at: Store the message now, and make it visible at this time.
-            dedup_id: Store nothing if a message with this ID was stored in the same partition within `dedup_for`, and
+            dedup_id: Store nothing if a message with this ID and the same key was stored within `dedup_for`, and
                 return that message's result with `duplicate` set. Without a key, the ID selects the partition.
             dedup_for: How long the ID is remembered: 10 minutes by default, at most 30 days.
             timer_id: A name of up to 54 bytes for a delayed message, for `timers.cancel`. While it is pending, another

@@ -7,7 +7,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.support.offset_ranges import ranges_of
-from corgi.client.job_ids import JobAddress
+from corgi.client.job_ids import JobAddress, check_not_withheld
 from corgi.client.results import batch_format
 from corgi.client.results.batch_format import Members
 from corgi.client.results.job import CANCEL_S
@@ -31,6 +31,7 @@ _WITH_MEMBERS = msgspec.msgpack.Decoder(_WithMembers)
 
 async def read_members(shell: Shell, batch: JobAddress) -> Members:
     """Return the jobs of a batch. Raises CorgiError "result-expired" if it is no longer stored."""
+    check_not_withheld(batch)
     route = await route_of(shell, batch.topic)
     if batch.partition < route.partitions and batch.query.offset >= 0:
         request = ReadBatch(route.topic, batch.partition, Offset(batch.query.offset), batch.query.token)

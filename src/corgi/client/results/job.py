@@ -13,7 +13,7 @@ from corgi.base.jobs.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
 from corgi.client.journals.listing import JobStep
 from corgi.client.transport.write_calls import write_call
-lazy from corgi.client.job_ids import ANY_PARTITION, JobAddress
+lazy from corgi.client.job_ids import ANY_PARTITION, JobAddress, check_not_withheld
 lazy from corgi.client.journals.requests import send_value
 lazy from corgi.client.journals.step_reader import StepReader
 lazy from corgi.client.results.watch import JobWatch, Report, ask_about
@@ -116,6 +116,7 @@ class SubmittedJob[R]:
         Raises:
             JobFailed: The job has ended without a result, or its result has expired.
             CorgiError: `timeout`, after which the job continues and you can wait again, or `codec`.
+                `permission-denied` for a name or a duplicate `dedup_id` of another user, unless you may read the topic.
         """
         report = (await self._wait(None, _deadline(self._watch.shell, timeout))).job
         if report.state != "succeeded":
@@ -196,6 +197,7 @@ class SubmittedJob[R]:
         """
         shell = self._watch.shell
         address = await known_address(shell, self._located)
+        check_not_withheld(address)
         query: JobQuery | None = address.query
         for _ in range(CANCEL_ATTEMPTS):  # a timer may fire meanwhile, or be debounced
             if query is not None and query.offset < 0:
@@ -251,6 +253,7 @@ async def known_address(shell: Shell, address: JobAddress) -> JobAddress:
 
 async def current_query(shell: Shell, address: JobAddress) -> JobQuery | None:
     """Return where a job is now, or None if it has ended. Its offset is -1 while it is a timer."""
+    check_not_withheld(address)
     reply = await ask_about(shell, address.topic, address.partition, [address.query], 0, values=False)
     if reply.reports[0].state == "unknown":  # its records have expired since it was located
         return None

@@ -66,7 +66,14 @@ async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object, ded
     """Like ``job.send``, but raise "job-over" or "invalid-step" if the job does not get the value."""
     if await job.send(name, value, dedup_id=dedup_id):
         return
-    await check_found(job, status := await job.status())
+    try:
+        status = await job.status()
+    except CorgiError as error:
+        if error.code != "permission-denied":
+            raise
+        text = f"the job has ended, was already sent another value for {name!r}, or that wait has ended"
+        raise CorgiError("invalid-step", text, hint="its submitter can see its status") from None
+    await check_found(job, status)
     if status.ended:
         raise CorgiError("job-over", "the job has already ended", hint="its status shows how")
     text = f"the job was already sent another value for {name!r}, or that wait has ended"

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from corgi.base.errors import OK, CorgiError
 from corgi.base.jobs.job_results import UNFINISHED
 from corgi.base.support.backoff import Backoff
-from corgi.client.job_ids import ANY_PARTITION, ByName, JobAddress
+from corgi.client.job_ids import ANY_PARTITION, ByName, JobAddress, check_not_withheld
 from corgi.client.results.names import find_name
 from corgi.client.tasks import start_task
 from corgi.client.transport.requests import ask_for, info_of, route_of
@@ -121,6 +121,7 @@ class JobWatch:
     async def report(self, address: JobAddress, *, wait: bool) -> Report:
         """Return a job's state. With ``wait``, do so once it has ended or has new progress, and outlast outages."""
         self.shell.check_loop()
+        check_not_withheld(address)
         caller = _Caller(address.query, self.shell.loop.create_future())
         lane = _Lane(address.topic, address.partition, wait, address.query.progress_after != NO_PROGRESS)
         self._queue(lane, [caller], at_once=True)

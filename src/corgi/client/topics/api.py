@@ -450,27 +450,22 @@ class Topics:
         Args:
             name: The topic.
             dedup_id: The ID.
-            key: The key with which it was published, if any. An ID applies to one partition, so a topic whose
-                messages need keys needs this or `partition`.
+            key: The key with which it was published, if any. An ID applies to one key.
             partition: The partition with which it was published, if any.
 
         Returns:
             Whether the ID was in use.
 
         Raises:
-            CorgiError: "unknown-topic".
+            CorgiError: "unknown-topic", or "invalid-argument" without a key if the topic's messages need one.
         """
-        id_ = short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX)
+        id_, message_key = short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX), as_bytes(key, "key")
         route = await route_of(self._shell, topic_name(name))
-        if key is not None or not route.needs_key:
-            partition = partition_of_id(route, id_, as_bytes(key, "key"), partition)
-        elif partition is not None:
-            between(partition, "partition", 0, route.partitions - 1)
-        else:
-            text = f"the key decides the partition in {name!r}, and a deduplication ID applies to one partition"
-            hint = f"give the key with which the ID {dedup_id!r} was published, or its partition"
+        if key is None and route.needs_key:
+            text = f"the messages of {name!r} have keys, and a deduplication ID applies to one key"
+            hint = f"give the key with which the ID {dedup_id!r} was published"
             raise CorgiError("invalid-argument", text, hint=hint)
-        return await free_id(self._shell, route.topic, partition, int(route.groups[partition]), id_)
+        return await free_id(self._shell, route, partition_of_id(route, id_, message_key, partition), id_, message_key)
 
     @write_call
     async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:

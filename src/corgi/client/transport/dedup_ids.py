@@ -2,7 +2,8 @@
 
 from zlib import crc32
 
-from corgi.base.ids import TopicId
+from msgspec.structs import replace
+
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.client.arguments import between
 from corgi.client.core.routing import TopicRoute, choose_partition
@@ -18,13 +19,14 @@ def partition_of_id(route: TopicRoute, id_: bytes, key: bytes | None, partition:
     return choose_partition(route, key, partition, crc32(id_) / 2**32)
 
 
-async def free_id(shell: Shell, topic: TopicId, partition: int, paxos_group: int, id_: bytes) -> bool:
+async def free_id(shell: Shell, route: TopicRoute, partition: int, id_: bytes, key: bytes | None) -> bool:
     """Free an ID, and return whether it was in use. Raises CorgiError.
 
     The second request names the publish that holds the ID, so a late copy of it cannot free a replacement's ID.
     """
-    reply = await ask_for(shell, FreeDedupId(topic, partition, id_), FreeDedupIdReply, group=paxos_group)
+    request, paxos_group = FreeDedupId(route.topic, partition, id_, key=key), int(route.groups[partition])
+    reply = await ask_for(shell, request, FreeDedupIdReply, group=paxos_group)
     if reply.holder is None:
         return False
-    await ask_for(shell, FreeDedupId(topic, partition, id_, reply.holder), FreeDedupIdReply, group=paxos_group)
+    await ask_for(shell, replace(request, holder=reply.holder), FreeDedupIdReply, group=paxos_group)
     return True

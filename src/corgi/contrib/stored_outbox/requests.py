@@ -125,8 +125,13 @@ async def _send(mq: Corgi, row: Row, route: TopicRoute) -> tuple[Row, CorgiError
 
 async def _check_stale(mq: Corgi, row: Row, route: TopicRoute) -> tuple[Row, CorgiError] | None:
     request = row.request()
-    if isinstance(request, JobRequest) and (await mq.named(route.name, request.name).status()).state != "unknown":
-        return None
+    try:
+        if isinstance(request, JobRequest):
+            await located_id(mq, mq.named(route.name, request.name).id)
+            return None
+    except CorgiError as error:
+        if error.code != "unknown-job":
+            raise
     text = "a relay began to send this row longer ago than its topic keeps results"
     hint = "set the row's run_id to NULL to send it again, or delete the row"
     return row, CorgiError("outcome-unknown", text, hint=hint)

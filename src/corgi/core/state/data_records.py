@@ -19,6 +19,7 @@ from corgi.core.state.delays.dedup import (
     BatchEntry,
     DedupEntry,
     Freed,
+    KeyedEntry,
     Published,
     ReservedEntry,
     RetryEntry,
@@ -50,6 +51,7 @@ class DataRecordKind(IntEnum):
     BATCH_ENTRY = 38
     RESET_STEP = 39
     UNIQUE_ENTRY = 40
+    KEYED_ENTRY = 41
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -64,6 +66,7 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.BATCH_ENTRY: BatchEntry,
     DataRecordKind.RESET_STEP: ResetStep,
     DataRecordKind.UNIQUE_ENTRY: UniqueEntry,
+    DataRecordKind.KEYED_ENTRY: KeyedEntry,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
@@ -73,8 +76,9 @@ _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.BATCH_ENTRY: levels.BATCH_IDS,
     DataRecordKind.RESET_STEP: levels.ORDERED_RESETS,
     DataRecordKind.UNIQUE_ENTRY: levels.UNIQUE_JOBS,
+    DataRecordKind.KEYED_ENTRY: levels.KEYED_IDS,
 }
-_OF_ONE_MESSAGE = frozenset((DataRecordKind.DEDUP_ENTRY, DataRecordKind.UNIQUE_ENTRY))
+_OF_ONE_MESSAGE = frozenset((DataRecordKind.DEDUP_ENTRY, DataRecordKind.UNIQUE_ENTRY, DataRecordKind.KEYED_ENTRY))
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from corgi import Corgi, Leased, Message, Receipt, Verdict
-from corgi._internal import count_messages, replay_copies
+from corgi._internal import CopyId, count_messages, replay_copies
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import dead_letters
 from corgi.base.jobs.job_results import token_of
@@ -327,7 +327,8 @@ def _copy(message: Message[bytes], destination: str) -> Outgoing:
     """As in SQS, the copy is a new message, with another MessageId."""
     topic, window_s = _target_of(message, destination), dead_letters.COPY_WINDOW_MS // 1000
     kept = [header for header in message.headers if header[0] not in _NOT_COPIED]
-    return Outgoing(topic, message.value or b"", message.key or None, kept, _copy_id(message), window_s)
+    id_ = _copy_id(message) if topic.endswith(".fifo") else CopyId(_copy_id(message))  # FIFO messages show their IDs
+    return Outgoing(topic, message.value or b"", message.key or None, kept, id_, window_s)
 
 
 def _target_of(message: Message[bytes], destination: str) -> str:

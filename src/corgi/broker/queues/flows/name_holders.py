@@ -1,10 +1,16 @@
-"""The lifetime of a job's name. It is free once the job's ID would no longer return an outcome."""
+"""The lifetime of a job's name. It is free once the job's ID would no longer return an outcome.
+
+A user who may not learn the job's token gets a **stand-in** for its query, with which it can only send values.
+"""
 
 from collections.abc import Mapping
 from functools import partial
 
 from msgspec.structs import replace
 
+from corgi.base.errors import CorgiError
+from corgi.base.jobs.job_results import TOKEN_CHARACTERS, WITHHELD
+from corgi.broker.access.submitters import digest_of_token
 from corgi.broker.queues.flows.journals import Journals, Round
 from corgi.broker.queues.flows.notices import Reports
 from corgi.broker.queues.flows.records import Head
@@ -38,10 +44,23 @@ class NameHolders:
             return job
         return None if any(report.state in _LOST for report in await self._reports(part, [job])) else job
 
+    async def behind(self, part: Partition, journals: Journals | None, query: JobQuery) -> JobQuery | None:
+        """Return the job of a stand-in, unless it has lost its name."""
+        key = query.timer[:TOKEN_CHARACTERS]
+        if len(query.timer) <= TOKEN_CHARACTERS:  # it comes from a duplicate deduplication ID
+            raise CorgiError("permission-denied", "another user has submitted this job; address it by a name")
+        job = None if journals is None else await self.of(part, (await journals.heads([key]))[key])
+        return job if job is not None and stand_in(key, job).timer == query.timer else None
+
     async def sweep(self, journals: Journals, heads: Mapping[bytes, Head]) -> None:
         """Delete old reservations and free names. Write the others again, which puts them off until the next visit."""
         jobs = {key: await self.of(journals.part, head) for key, head in heads.items()}
         await journals.change(heads, partial(_keep_held, heads, jobs))
+
+
+def stand_in(key: bytes, job: JobQuery) -> JobQuery:
+    """Return the stand-in for the job that has the name with this key. It never leads to a later job of that name."""
+    return JobQuery(WITHHELD, timer=key + digest_of_token(job.token))
 
 
 def _keep_held(heads: Mapping[bytes, Head], jobs: Mapping[bytes, JobQuery | None], round_: Round) -> None:

@@ -16,6 +16,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
+from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
@@ -25,8 +26,10 @@ from corgi.base.records import read_batch
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs
+from corgi.broker.access.submitters import may_learn_token, submitter_of
 from corgi.broker.queues.flows.journals import RECORD_BYTES, Journals, Round
 from corgi.broker.queues.flows.leader import Tools
+from corgi.broker.queues.flows.name_holders import stand_in
 from corgi.broker.queues.flows.records import Head, NameHolder
 from corgi.broker.queues.flows.service import Flows, runs_jobs
 from corgi.broker.queues.partition import Partition
@@ -38,6 +41,7 @@ from corgi.broker.service.validation import check_capacity, check_plain_batch, c
 from corgi.broker.service.waits import barrier
 from corgi.core.state.delays.timers import encode_timer
 from corgi.wire.name_messages import ClaimName, ClaimNameReply, FindName, FindNameReply
+from corgi.wire.outcome_messages import JobQuery
 
 
 def _may_claim(check: Check, message: ClaimName, _: memoryview) -> None:
@@ -69,22 +73,36 @@ class JobNames(Service):
                 await barrier(self._host, GroupId(0), timeout_s=SUBMIT_S)
             journals = self._flows.stored_journals(part)
             head = None if journals is None else (await journals.heads([key]))[key]
-            return FindNameReply(OK, "", await self._tools.holders.of(part, head))
+            return FindNameReply(OK, "", await self._holder_for(client, part, key, head))
 
     @handles(ClaimName, permission=_may_claim, messaging=True)
     async def claim(self, client: ClientSession, message: ClaimName, payload: memoryview) -> ClaimNameReply:
         key, batch = _key_of(message.name), bytes(payload)
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = await self._flows.journals_of(part)
+            # Until level 12: older nodes would drop the submitter.
+            submitter = submitter_of(client) if self._host.groups[part.group].level >= levels.SUBMITTERS else b""
             for _ in range(3):  # another request may bind the name while this one reads
                 seen = (await journals.heads([key]))[key]
-                if (holder := await self._tools.holders.of(part, seen)) is not None:
+                if (holder := await self._holder_for(client, part, key, seen)) is not None:
                     return ClaimNameReply(OK, "", holder)
                 due_ms = self._admit(part, message, batch) if batch else -1
-                edit = partial(_take_step, part, message, batch, due_ms, seen)
+                edit = partial(_take_step, part, message, batch, due_ms, submitter, seen)
                 if (outcome := await journals.change([key], edit, len(batch) // RECORD_BYTES)) is not None:
                     return _reply(journals, key, *outcome)
         raise CorgiError("unsettled", f"other requests are claiming the name {message.name!r}")
+
+    async def _holder_for(
+        self, client: ClientSession, part: Partition, key: bytes, head: Head | None
+    ) -> JobQuery | None:
+        """Return the job that has a name, or its stand-in if the client may not learn its token."""
+        job = await self._tools.holders.of(part, head)
+        if job is None or head is None or head.holder is None:
+            return None
+        topic = self._host.meta.topics.by_id.get(part.log.topic)
+        if topic is None:
+            raise CorgiError("unsettled", "this node does not know the topic yet")
+        return job if may_learn_token(client, topic.name, head.holder.submitter) else stand_in(key, job)
 
     def _admit(self, part: Partition, message: ClaimName, batch: bytes) -> int:
         """Validate a new job, and return its due time or -1. A refused command would fail its whole round."""
@@ -104,7 +122,7 @@ class JobNames(Service):
 
 
 def _take_step(
-    part: Partition, message: ClaimName, batch: bytes, due_ms: int, seen: Head | None, round_: Round
+    part: Partition, message: ClaimName, batch: bytes, due_ms: int, submitter: bytes, seen: Head | None, round_: Round
 ) -> tuple[Round, Head | None, int] | None:
     """Return the round, the name's head, and the index of its job's batch or -1. None: it has a new holder."""
     key = _key_of(message.name)
@@ -120,7 +138,7 @@ def _take_step(
         if not reservation:  # unlike a token, an offset is never used for a second reservation
             round_.put(key, replace(new, reservation=b"%d" % round_.steps_end))
     elif reservation and reservation == message.reservation:
-        holder = NameHolder(message.token, message.offset if message.step == "add" else -1)
+        holder = NameHolder(message.token, message.offset if message.step == "add" else -1, submitter=submitter)
         if due_ms >= 0:
             holder = replace(holder, timer=_timer_of(message.token), due_ms=due_ms)
             round_.timers.append(

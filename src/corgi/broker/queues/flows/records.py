@@ -28,13 +28,14 @@ CURSORS_KEY = b"cursors"
 NOTICE_PREFIX = b"notice/"
 
 
-class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The job that has a name, with the fields of its ID."""
+class NameHolder(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """The job that has a name, with the fields of its ID. ``submitter`` is the digest of the user who has named it."""
 
     token: bytes
     offset: int = -1
     timer: bytes = b""
     due_ms: int = 0
+    submitter: bytes = b""
 
     @property
     def query(self) -> JobQuery:

@@ -5,12 +5,14 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import override
 
+from msgspec.structs import replace
+
 from corgi.base.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import EntryKind, Parent
-from corgi.base.jobs.job_results import source_of, token_of
+from corgi.base.jobs.job_results import WITHHELD, source_of, token_of
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.base.topics.part_names import is_steps_name, source_of_steps
@@ -170,6 +172,11 @@ class Flows(Service):
     async def send_value(self, client: ClientSession, message: f.SendValue) -> f.SendValueReply:
         async with self._tools.led.leading(message.topic, message.partition) as part:
             await self._tools.led.barrier(part)
+            if message.job.token == WITHHELD:
+                named = await self._tools.holders.behind(part, self.stored_journals(part), message.job)
+                if named is None:
+                    return f.SendValueReply(OK)
+                message = replace(message, job=named)
             reports = await self._tools.reports(part, [message.job])
             job = reports[0].query if reports else None
             if reports and reports[0].state == "dead":  # the retry of its letter may need the value

@@ -8,6 +8,7 @@ Invariant: an ID is freed only if its batch was aborted or was never copied, so 
 
 from hashlib import blake2b
 
+from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.jobs import job_results
@@ -16,6 +17,7 @@ from corgi.base.support.offset_ranges import contains
 from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import manages
+from corgi.broker.access.submitters import may_learn_token, submitter_of
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
@@ -25,7 +27,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
 from corgi.core.state.data_records import data_record
-from corgi.core.state.delays.dedup import ID_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
+from corgi.core.state.delays.dedup import ID_BYTES, TOKEN_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
 from corgi.core.state.partitions.index import PartitionLog
 from corgi.wire.outcome_messages import ClaimBatchId, ClaimBatchIdReply
 
@@ -46,6 +48,7 @@ class BatchIds(Service):
         key = portable_key(message.topic, message.partition, digest)
         async with self._led.leading(message.topic, message.partition) as part:
             results = self._results_of(part)
+            topic = self._host.meta.topics.by_id[message.topic].name
             await self._led.barrier(part)
             ids = self._host.groups[part.group].machine.dedup_ids
             first = ids.find(key)
@@ -54,14 +57,17 @@ class BatchIds(Service):
             is_held = ids.holder(key, self._host.elapsed_ms(part.group)) is not None
             if first is not None and is_held and await self._has_committed(part, results, first):
                 self._host.count("messages_deduplicated")
-                return ClaimBatchIdReply(OK, "", first.token, first.offset)
+                is_open = may_learn_token(client, topic, ids.submitter(key, first.token))
+                return ClaimBatchIdReply(OK, "", first.token if is_open else bytes(TOKEN_BYTES), first.offset)
             if first is not None and is_held:  # now, because on a standby the caller's batch may get the same offset
                 await self._write(part, Freed((key,), first.token))
             if message.offset < 0:
                 return ClaimBatchIdReply(OK)
             retention_ms = results.settings.retention_ms
             window_ms = message.window_ms if retention_ms == UNLIMITED else min(message.window_ms, retention_ms)
-            await self._write(part, BatchEntry(digest, message.token, window_ms, portable=key, offset=message.offset))
+            # Until level 12: older nodes store no submitter.
+            submitter = submitter_of(client) if self._host.groups[part.group].level >= levels.SUBMITTERS else b""
+            await self._write(part, BatchEntry(digest, message.token, window_ms, -1, key, message.offset, submitter))
         return ClaimBatchIdReply(OK)
 
     def _results_of(self, part: Partition) -> PartitionLog:

@@ -211,15 +211,14 @@ class Topics:
         Args:
             name: The topic.
             dedup_id: The ID.
-            key: The key with which it was published, if any. An ID applies to one partition, so a topic whose
-                messages need keys needs this or `partition`.
+            key: The key with which it was published, if any. An ID applies to one key.
             partition: The partition with which it was published, if any.
 
         Returns:
             Whether the ID was in use.
 
         Raises:
-            CorgiError: "unknown-topic".
+            CorgiError: "unknown-topic", or "invalid-argument" without a key if the topic's messages need one.
         """
         return self._thread.call(lambda: self._topics.free_dedup_id(name, dedup_id, key=key, partition=partition))
 

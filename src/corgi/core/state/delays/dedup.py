@@ -17,6 +17,9 @@ offset. The commit moves that one to its ``commit_key``, where it proves the com
 
 From feature level 9, an entry can hold the name of a unique job, and then has no window (``unique_names``).
 
+From feature level 12, an application's ID applies to one message key. The ID of a job or a batch may add a second
+entry with the same window, under its ``submitter_key``. That has the digest of a user in place of a token.
+
 Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layout is the same on every replica.
 """
 
@@ -24,7 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from struct import Struct
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, override
 
 import msgspec
 from msgspec import Meta
@@ -76,6 +79,21 @@ class DedupEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (self.portable, self.id) if is_portable else (self.id,)
 
 
+class KeyedEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+    """The entry of an ID that applies to one message key, and is stored under the portable key ``keyed`` (level 12).
+
+    An entry for the whole partition, such as one from an earlier level, refuses it too. In an SQS FIFO queue, it is
+    such an entry itself, and ``keyed`` equals ``portable``.
+    """
+
+    keyed: Annotated[bytes, Meta(min_length=_PORTABLE.size, max_length=_PORTABLE.size)] = bytes(_PORTABLE.size)
+    submitter: Annotated[bytes, Meta(max_length=TOKEN_BYTES)] = b""
+
+    @override
+    def keys(self, level: Level) -> tuple[bytes, ...]:
+        return self.keyed, self.portable, self.id
+
+
 class ReservedEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     """The entry of an operator's request, which publishers must not crowd out (level 6)."""
 
@@ -88,10 +106,11 @@ class RetryEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     settled_for: tuple[str, ...] = ()
 
 
-class BatchEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+class BatchEntry(DedupEntry, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The entry of a batch of jobs, which an earlier command has stored at ``offset`` (level 8)."""
 
     offset: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+    submitter: Annotated[bytes, Meta(max_length=TOKEN_BYTES)] = b""  # from level 12
 
     def uncommitted(self) -> DedupEntry:
         """Return the entry for its offset. It is not portable, because a standby may never see the abort."""
@@ -103,6 +122,9 @@ class UniqueEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     """The entry of a job that also takes the portable key ``name`` (level 9). ``id`` recognises its call's retries."""
 
     name: Annotated[bytes, Meta(min_length=_PORTABLE.size, max_length=_PORTABLE.size)] = bytes(_PORTABLE.size)
+
+
+_WITH_SUBMITTER = (KeyedEntry, BatchEntry)
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -185,6 +207,11 @@ class DedupIds:
         expires, _, _, token = _HEAD.unpack_from(record)
         return bytes(token) if expires > _time(elapsed_ms + self._ahead_ms) else None
 
+    def submitter(self, key: bytes, token: bytes) -> bytes:
+        """Return who has submitted the job with this token under a portable key, or empty bytes if that is unknown."""
+        found = self.find(submitter_key(key, token))
+        return b"" if found is None else found.token
+
     def find_name(self, key: bytes) -> Published | None:
         """Return the latest job with a unique name. A delayed job keeps its ``due_ms`` when it gets an offset."""
         record = self._table.get(key)
@@ -238,7 +265,8 @@ class DedupIds:
         A call that finds its unique name taken is remembered with that job, unless the table is full. Otherwise, a late
         copy of its request would be stored once that job has ended, although its caller has received a duplicate.
         """
-        records, is_unique = [self._table.get(key) for key in entry.keys(level)], isinstance(entry, UniqueEntry)
+        keys = (entry.keyed, entry.portable, entry.id) if isinstance(entry, KeyedEntry) else entry.keys(level)  # hot
+        records, is_unique = [self._table.get(key) for key in keys], isinstance(entry, UniqueEntry)
         for record in filter(None, records):
             expires, _, _, token = _HEAD.unpack_from(record)
             if token == entry.token or expires > _time(elapsed_ms + self._ahead_ms) or is_unique:
@@ -247,6 +275,8 @@ class DedupIds:
         if job is None and not sweeps:
             return
         reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
+        if isinstance(entry, _WITH_SUBMITTER) and entry.submitter:
+            reserve = -1  # it adds two entries
         forgotten_ms = min(elapsed_ms - remembered_ms(level), horizon_ms)
         if job is not None:
             with suppress(CorgiError):
@@ -260,11 +290,12 @@ class DedupIds:
         self, entries: Sequence[DedupEntry], elapsed_ms: int, level: Level, horizon_ms: int, has_ended: HasEnded
     ) -> None:
         """Like ``check``, for entries that are added together."""
-        keys = [key for entry in entries for key in entry.keys(level)]
+        keys = [key for one in entries for key in ((one.keyed,) if isinstance(one, KeyedEntry) else one.keys(level))]
         names = [entry.name for entry in entries if isinstance(entry, UniqueEntry)]
         if len({*keys, *names}) < len(keys) + len(names):
             raise CorgiError("duplicate")
         fits_up_to = IDS_MAX + RESERVED_MAX * isinstance(entries[0], ReservedEntry) - len(entries) - len(names)
+        fits_up_to -= len([entry for entry in entries if isinstance(entry, _WITH_SUBMITTER) and entry.submitter])
         every = ENTRIES_PER_SWEEP if len(self._table) <= fits_up_to else 1
         for at, entry in enumerate(entries):
             self.check(entry, elapsed_ms, level, horizon_ms, has_ended, not at % every)
@@ -274,7 +305,11 @@ class DedupIds:
     def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
         """Record an entry that ``check`` has accepted."""
         result = offset if entry.due_ms < 0 else -entry.due_ms - 1
-        self._put(entry.keys(level)[0], elapsed_ms + entry.window_ms, log_time_ms, result, entry.token)
+        key = entry.keyed if isinstance(entry, KeyedEntry) else entry.keys(level)[0]
+        self._put(key, elapsed_ms + entry.window_ms, log_time_ms, result, entry.token)
+        if isinstance(entry, _WITH_SUBMITTER) and entry.submitter:
+            key = submitter_key(key, entry.token)
+            self._put(key, elapsed_ms + entry.window_ms, log_time_ms, result, entry.submitter)
 
     def committed(self, topic: int, partition: int, offset: int) -> None:
         """Record the commit of a transaction that starts at this offset, if a batch there has taken an ID."""
@@ -371,6 +406,11 @@ def portable_key(topic: int, partition: int, digest: bytes) -> bytes:
 def commit_key(topic: int, partition: int, offset: int) -> bytes:
     """Return the key that a batch's token holds from its commit until the end of its ID's window."""
     return portable_key(topic, partition, offset.to_bytes(ID_BYTES, "big"))
+
+
+def submitter_key(key: bytes, token: bytes) -> bytes:
+    """Return the key that records the submitter of a job, in the partition of a portable key."""
+    return key[:-ID_BYTES] + blake2b(token, digest_size=ID_BYTES, person=b"submitter").digest()
 
 
 def _named_job(record: bytes) -> Published:

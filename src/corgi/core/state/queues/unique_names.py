@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 
 from corgi.base import levels
-from corgi.base.batches.batch import ATTRIBUTE_CODEC, parse_header
+from corgi.base.batches.batch import ATTRIBUTE_CODEC, ATTRIBUTES_AT
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.cluster.command import Append, Buffer
 from corgi.base.errors import CorgiError
@@ -34,9 +34,9 @@ def name_key(topic: int, partition: int, message: DecodedRecord) -> bytes:
 
 
 def plain_messages(batch: Buffer) -> list[DecodedRecord]:
-    """Return the messages of a batch, or none if it is compressed or damaged."""
+    """Return the messages of a batch with a whole header, or none if it is compressed or damaged."""
     try:
-        return [] if parse_header(batch).attributes & ATTRIBUTE_CODEC else read_batch(batch, checked=True)
+        return [] if batch[ATTRIBUTES_AT] & ATTRIBUTE_CODEC else read_batch(batch, checked=True)
     except CorgiError:
         return []
 
