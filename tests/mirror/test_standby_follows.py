@@ -1,11 +1,12 @@
 """A standby follows the primary's operators."""
 
+import asyncio
 from functools import partial
 
 import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from mirror_fixture import committed, false_on_error, two_clusters
-from standby_support import NEVER, job_state_of, same, take
+from standby_support import NEVER, job_state_of, machine_of, same, take
 
 from corgi import CorgiError
 from corgi.base.ids import Offset
@@ -142,3 +143,30 @@ def test_full_disk_deletes_no_job_before_its_follow_ups_are_stored(jobs_round, s
     partition.load(MirrorInfo(1000, 0, 5, 9, -1, 9, 0, 0, "", False, 0, jobs_round=jobs_round), 0.0)
     [write] = partition.report("full", 0.0, disk_full=True)
     assert write.entry.source_start == start
+
+
+async def test_promotion_beside_many_failing_keys_repeats_nothing():
+    keys = [key for number in range(150) for key in (f"bad-{number}", "good")] * 5
+    handled, stop = [], asyncio.Event()
+
+    async def fail_some(message):
+        if message.key != b"good":
+            return message.retry(after="1h")
+        handled.append(message.offset)
+        if len(handled) == len(keys) // 2:
+            stop.set()
+        return None
+
+    async def handle(message):
+        handled.append(message.offset)
+
+    async with two_clusters(native=True) as world:
+        await world.source.topics.create("t", partitions=1)
+        await world.source.publish_many("t", [(key, b"") for key in keys])
+        await world.source.run(fail_some, "t", group="g", semantics="exactly_once", stop=stop)
+        assert machine_of(world.source_broker, "t")[0].cursors.pages
+        async with world.mirror():
+            await world.has_offsets("g", {0: 0})
+        await world.promote()
+        await world.target.run(handle, "t", group="g", backoff_max="1s", until_idle=True)
+    assert sorted(handled) == list(range(len(keys)))

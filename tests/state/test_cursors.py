@@ -5,13 +5,14 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from snapshot_support import restore
+from snapshot_support import joined, restore
 from state_values import TOPIC, Driver, batch
 
 from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, GROUPS, Offset
+from corgi.base.topics.cursor_pages import CURSOR_PAGES_MAX, page_name
 from corgi.core.state.commands import (
     CursorGuard,
     Owner,
@@ -23,6 +24,7 @@ from corgi.core.state.commands import (
 )
 from corgi.core.state.consumers.consumer_groups import encode_group
 from corgi.core.state.consumers.cursors import CheckpointRecord, Cursor, CursorKey, Range, encode_checkpoint
+from corgi.core.state.consumers.page_rule import CursorPage, encode_cursor_page
 from corgi.core.state.fingerprint import fingerprint
 from corgi.core.state.snapshots.snapshot import Capture
 
@@ -266,3 +268,48 @@ def test_a_snapshot_holds_cursors_and_groups(seed: int) -> None:
     sections = [(kind, b"".join(chunks)) for kind, chunks in Capture(machine.machine).sections()]
     assert fingerprint(restore(sections, 3)) == fingerprint(machine.machine)
     assert cursor(machine, KEY).offset <= Offset(100)
+
+
+def paged_driver() -> Driver:
+    made = driver()
+    made.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.CURSOR_PAGES))
+    own(made, 1, "m")
+    return made
+
+
+def add_page(driver: Driver, page: bytes, epoch: int = 1) -> str:
+    return code(driver.run(CommandKind.CURSOR_PAGE, encode_cursor_page(CursorPage(*KEY, epoch, page))).error)
+
+
+def name_pages(driver: Driver, *pages: bytes, more: tuple[tuple[int, int, bytes], ...] = ()) -> str:
+    record = CheckpointRecord(1, "m", Offset(0), (), "".join(map(page_name, pages)))
+    appends = [(CHECKPOINTS, driver.machine.group, encode_checkpoint(KEY, record, 0)), *more]
+    guards = [guard_cursor_at(CursorGuard(*KEY, 1, "m", driver.machine.cursors.get(KEY).version, Offset(0), ()))]
+    return code(driver.run(CommandKind.DATA, encode_data(appends, guards)).error)
+
+
+def pages_of(driver: Driver) -> set[bytes]:
+    return set(driver.machine.cursors.pages.get(KEY, {}).values())
+
+
+def test_page_stays_while_a_checkpoint_names_it() -> None:
+    made = paged_driver()
+    assert (add_page(made, b"a"), add_page(made, b"b")) == ("ok", "ok")
+    assert add_page(made, b"c", epoch=2) == "consumer-fenced"
+    assert (name_pages(made, b"a"), pages_of(made)) == ("ok", {b"a"})
+    assert name_pages(made, more=((TOPIC, 9, batch(1)),)) != "ok"
+    assert pages_of(made) == {b"a"}
+    assert fingerprint(restore(joined(list(Capture(made.machine).sections())), 3)) == fingerprint(made.machine)
+    assert (name_pages(made), made.machine.cursors.pages) == ("ok", {})
+
+
+def test_pages_have_a_limit_that_unnamed_ones_never_fill() -> None:
+    made = paged_driver()
+    pages = [b"%d" % number for number in range(2 * CURSOR_PAGES_MAX)]
+    assert {add_page(made, page) for page in pages} == {"ok"}
+    name_pages(made, *pages)
+    assert (add_page(made, b"more"), len(pages_of(made))) == ("metadata-too-large", CURSOR_PAGES_MAX)
+
+
+def test_page_needs_its_level() -> None:
+    assert add_page(driver(), b"a", epoch=0) == "unsupported-version"

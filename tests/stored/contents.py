@@ -1222,14 +1222,41 @@ async def _check_keyed_ids(mq, topic):
     assert (await mq.named(topic, "order-1").status()).state == "ready"
 
 
+async def _write_parked_keys(mq, topic):
+    """Leave the messages of 120 keys unfinished, which need a page, and finish the 600 between them."""
+    await mq.topics.create(topic, retention_ms=-1)
+    await mq.publish_many(topic, [(key, b"") for number in range(600) for key in (f"bad-{number % 120}", "good")])
+    stop = asyncio.Event()
+
+    async def handle(message):
+        if message.key != b"good":
+            message.retry(after="1h")
+        elif message.offset == 1_199:
+            stop.set()
+
+    await mq.run(handle, topic, group=topic, semantics="exactly_once", stop=stop)
+
+
+async def _check_parked_keys(mq, topic):
+    offsets = []
+
+    async def handle(message):
+        offsets.append(message.offset)
+
+    await mq.run(handle, topic, group=topic, backoff_max="1s", until_idle=True)
+    assert sorted(offsets) == list(range(0, 1_200, 2))
+
+
 async def write_level_12(mq, prefix):
     """Write the records of level 12."""
     await _write_keyed_ids(mq, f"{prefix}-keyed-ids")
+    await _write_parked_keys(mq, f"{prefix}-parked-keys")
 
 
 async def check_level_12(mq, prefix):
     """Check and use what ``write_level_12`` stored."""
     await _check_keyed_ids(mq, f"{prefix}-keyed-ids")
+    await _check_parked_keys(mq, f"{prefix}-parked-keys")
 
 
 WRITERS = {

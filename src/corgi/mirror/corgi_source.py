@@ -48,6 +48,7 @@ from corgi.wire.messages import (
     TopicReply,
 )
 from corgi.wire.mirror_messages import DescribeMirror, DescribeMirrorReply, HandoverInfo
+from corgi.wire.page_messages import ReadCursorPage, ReadCursorPageReply
 
 PARTITIONS_PER_REQUEST = 1000
 
@@ -247,6 +248,13 @@ class CorgiSource:
             for one in (await ask_for(self._shell, Cursors(group), CursorsReply)).cursors
             if one.offset >= 0 and one.topic in names
         ]
+
+    async def cursor_page(self, place: Place, cursor: CopiedCursor, name: str) -> bytes:
+        topic, partition = place
+        if (info := self._infos.get(topic)) is None:
+            raise CorgiError("mirror-source-failed", f"the source no longer lists the topic {topic!r}")
+        request = ReadCursorPage(cursor.group, info.topic, partition, cursor.slice, name)
+        return (await ask_for(self._shell, request, ReadCursorPageReply, group=info.groups[partition])).page
 
     async def acls(self) -> list[Acl]:
         return [Acl(f"the user {user.name} and its permissions") for user in await self._mq.users.list()]

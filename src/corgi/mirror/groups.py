@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.mirroring.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry, Results
+from corgi.mirror.cursor_pages import copy_pages
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.plan import Selection, relation
 from corgi.mirror.source import Place, Source
@@ -99,18 +100,24 @@ async def copy_offsets(
         results = "missing"
     withholds = final and bool(lacking)
     latest = await target.describe(partitions)
-    writes = []
+    writes: list[Write] = []
+    failures: list[CorgiError | None] = []
     for topic, copy, cursors in pending:
         end = latest.get((copy.topic, copy.partition), copy).end
         left_alone = active | {one.group for one in copy.cursors if withholds and one.offset >= 0}
         new = _fitting(one for one in differing(cursors, replace(copy, end=end)) if one.group not in left_alone)
         result.differing.update(one.group for one in new)
+        try:
+            await copy_pages(source, target, topic, copy, new)
+        except CorgiError as error:
+            failures.append(error)
+            continue
         if new or final or (results == "copied" and copy.early_offsets_ms >= 0):
             entry = MirrorEntry(topic.topic, copy.partition, round=copy.round, cursors=new, results=results)
             writes.append(Write(topic.groups[copy.partition], entry))
-    failure = next(filter(None, await target.write(writes)), None)
+    failures += await target.write(writes)
     withheld = frozenset(changed - active if withholds else ())
-    return result._replace(failure=failure, withheld=withheld)
+    return result._replace(failure=next(filter(None, failures), None), withheld=withheld)
 
 
 async def removed_offsets(

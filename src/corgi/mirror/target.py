@@ -13,7 +13,7 @@ from corgi.base.ids import TopicId
 from corgi.base.limits import KIB, MIB
 from corgi.base.mirroring import mirrors
 from corgi.base.mirroring.job_state import JobEntry
-from corgi.base.mirroring.mirrors import MirrorEntry
+from corgi.base.mirroring.mirrors import CopiedCursor, MirrorEntry
 from corgi.client.admin.mirrors import describe_handovers, describe_partitions
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
@@ -23,6 +23,7 @@ from corgi.mirror.user_directory import UserDirectory
 from corgi.wire.group_messages import ListGroups, ListGroupsReply
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, Metadata, MetadataReply, TopicInfo, TopicReply
 from corgi.wire.mirror_messages import GROUPS_MAX, MirrorInfo, WriteMirror, WriteMirrorReply
+from corgi.wire.page_messages import StoreCursorPage, StoreCursorPageReply
 
 REQUEST_BYTES = 2 * MIB  # of batches, unless one entry has more
 TABLE_BYTES = 512 * KIB  # of encoded entries
@@ -58,6 +59,12 @@ class Target:
     async def delete_copy(self, copy: TopicInfo) -> None:
         """Delete a topic, unless it has been promoted or replaced since it was listed."""
         await ask_for(self._shell, DeleteTopic(copy.name, copy=copy.topic), TopicReply)
+
+    async def store_page(self, topic: TopicInfo, partition: int, cursor: CopiedCursor, page: bytes) -> None:
+        """Store a page of a cursor that is about to be written."""
+        unit = topic.topic, partition, cursor.slice
+        request = StoreCursorPage(cursor.group, *unit, cursor.owner_epoch, page, is_copy=True)
+        await ask_for(self._shell, request, StoreCursorPageReply, group=topic.groups[partition])
 
     async def promoted_ends(self, topics: Sequence[TopicInfo]) -> dict[tuple[str, int], int]:
         """Return the end offset of each partition at its promotion, where that is recorded."""

@@ -106,7 +106,10 @@ class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``assignment`` is None if unchanged since the client's epoch. ``missing`` lists topics that do not exist."""
+    """``assignment`` is None if unchanged since the client's epoch. ``missing`` lists topics that do not exist.
+
+    ``level`` is the cluster's feature level.
+    """
 
     TYPE: ClassVar[int] = 143
     error: int
@@ -115,6 +118,7 @@ class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):
     interval_ms: int = 0
     assignment: tuple[Assigned, ...] | None = None
     missing: tuple[str, ...] = ()
+    level: int = 0
 
 
 class CommitEntry(WireMessage, frozen=True, array_like=True, gc=False):

@@ -82,6 +82,7 @@ class CommandKind(IntEnum):
     COPIED_JOBS = 31  # the job state that mirrored partitions have in their primary (feature level 5)
     OFFLOADED = 32  # replaces consecutive batches of a partition with an object in object storage (feature level 5)
     OWNERSHIP = 33  # changes the object store's owner, its location or its declared losses (feature level 6)
+    CURSOR_PAGE = 34  # adds a page to a consumer group's cursor (feature level 12)
 
 
 class Command(NamedTuple):

@@ -103,7 +103,7 @@ class Coordinator(Service):
             if member.is_kafka and (ahead := next((one for one in assignment if one.ranges), None)):
                 self._leave(term, message)
                 raise finished_ahead(name, ahead.name, ahead.partition)
-        return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing)
+        return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing, self._host.meta.level)
 
     def find(self, name: str) -> ConsumerGroup | None:
         """Return the group if it has members or a record. Raises "not-leader" if another node coordinates it."""

@@ -211,6 +211,12 @@ def _workers(machine: Machine, key: SettledKey, settled: Settled) -> tuple[str, 
     return () if log is not None and log.frozen else tuple(settled.workers)
 
 
+def _page(group: PaxosGroup, query: tuple[CursorKey, str]) -> Iterator[bytes]:
+    """Yield the cursor's page with this name, or b"" if it has none."""
+    key, name = query
+    yield group.machine.cursors.pages.get(key, {}).get(name, b"")
+
+
 def _reset_numbers(group: PaxosGroup, name: str) -> Iterator[int]:
     """Yield the numbers of a consumer group's resets that are stored here, each only once."""
     cursors, sets = group.machine.cursors, group.machine.settled
@@ -310,4 +316,5 @@ OPEN = QueryKind(11, Partitions, Partitions, _open)
 SHARES = QueryKind(15, list[str], ShareRecord, _shares)
 RESET_NUMBERS = QueryKind(20, str, int, _reset_numbers)
 STARTED = QueryKind(27, list[TopicId], tuple[TopicId, str], _started)
-KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES, RESET_NUMBERS, STARTED)
+PAGE = QueryKind(29, tuple[CursorKey, str], bytes, _page)
+KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES, RESET_NUMBERS, STARTED, PAGE)

@@ -10,6 +10,7 @@ from corgi.broker.access.appends import may_append_all
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, positions
 from corgi.wire import group_messages as g
+from corgi.wire.page_messages import ReadCursorPage, StoreCursorPage
 
 
 def may_join(check: Check, message: g.GroupHeartbeat, _: memoryview) -> None:
@@ -29,6 +30,20 @@ def may_commit(check: Check, message: g.Commit, payload: memoryview) -> Narrowed
 def may_read_cursors(check: Check, message: g.Cursors, _: memoryview) -> None:
     check.group(Operation.DESCRIBE, message.group)
     check.topic_ids(Operation.DESCRIBE, message.units or ())
+
+
+def may_store_page(check: Check, message: StoreCursorPage, _: memoryview) -> None:
+    check.group(Operation.READ, message.group)
+    if message.is_copy:
+        check.mirrors(message.topic)
+    else:
+        check.topic_id(Operation.READ, message.topic)
+
+
+def may_read_page(check: Check, message: ReadCursorPage, _: memoryview) -> None:
+    """A page continues the cursor's metadata, so it needs the same permissions."""
+    check.group(Operation.DESCRIBE, message.group)
+    check.topic_id(Operation.DESCRIBE, message.topic)
 
 
 def may_reset(check: Check, message: g.ResetGroup, _: memoryview) -> None:

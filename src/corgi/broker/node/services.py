@@ -18,6 +18,7 @@ from corgi.broker.consumers.expiry import GroupExpiry
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.idle_groups import IdleGroups
 from corgi.broker.consumers.idleness import IdlenessReader
+from corgi.broker.consumers.pages import CursorPages
 from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
@@ -440,6 +441,7 @@ class Services:
                 self.idle_groups,
             ),
             Commits(node, self.router),
+            CursorPages(node, self.router, self.queries),
             self.traces,
             self.key_indexes,
             self.key_lookups,

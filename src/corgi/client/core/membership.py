@@ -256,6 +256,7 @@ class Membership:
 
     def _confirmed(self, answer: GroupHeartbeatReply, owned: dict[Unit, int], asked_at: float) -> None:
         self._backoff.reset()
+        self._routing.level = max(self._routing.level, answer.level)
         self._full_at = None
         self._heard_at = asked_at
         if self._cut_at is not None and asked_at >= self._cut_at:

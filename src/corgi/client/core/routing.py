@@ -147,6 +147,11 @@ class Routing:
         """Whether nodes of the previous release serve at a feature level that this client does not support."""
         return levels.FIRST < self.level < levels.SERVED
 
+    @property
+    def has_cursor_pages(self) -> bool:
+        """Whether a consumer can store all its parked keys. Until level 12: only the oldest ones are stored."""
+        return self.level >= levels.CURSOR_PAGES
+
     def check_level(self, level: int) -> None:
         """Note a level that a node has reported. Raises CorgiError "unsupported-version" for an outdated cluster."""
         self.level = max(self.level, level)

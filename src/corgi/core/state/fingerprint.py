@@ -51,7 +51,7 @@ _DERIVED = frozenset(  # caches and indexes
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 # So that the states of earlier releases keep their fingerprints.
 _OMITTED_IF_EMPTY = frozenset(
-    {"committed_ms", "deleted_names", "digests", "endings", "idle_from_ms", "reset_numbers", "written_ms"}
+    {"committed_ms", "deleted_names", "digests", "endings", "idle_from_ms", "pages", "reset_numbers", "written_ms"}
 )
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 

@@ -40,6 +40,7 @@ from corgi.core.state.commands import (
 )
 from corgi.core.state.consumers.cursors import CursorKey
 from corgi.core.state.consumers.group_uses import check_subscriber
+from corgi.core.state.consumers.page_rule import apply_cursor_page
 from corgi.core.state.consumers.reset_steps import promised_partition
 from corgi.core.state.data_records import DataRecordKind, stage_records
 from corgi.core.state.delays.dedup import SWEEP
@@ -520,6 +521,7 @@ _RULES: dict[int, Callable[[GroupState, Buffer], Verdict]] = {
     CommandKind.PARTITION_CLOSE: _close,
     CommandKind.PRODUCERS_EXPIRED: _producers_expired,
     CommandKind.OWNER: _owner,
+    CommandKind.CURSOR_PAGE: apply_cursor_page,
     CommandKind.COORDINATOR: _coordinator,
     CommandKind.FEATURE_LEVEL: _feature_level,
     CommandKind.TRANSACTION_OPEN: apply_open,

@@ -59,6 +59,7 @@ def _move_cursor(state: GroupState, batch: Buffer, _base_offset: Offset) -> Undo
         state.consumer_groups.check_may_commit(key.group, state.level)
     before, committed_before_ms = cursors.find(key), cursors.committed_ms.get(key.group)
     reset_number = cursors.reset_numbers.get(key, NO_RESET) if cursor is None else NO_RESET
+    pages = cursors.pages.get(key) if cursors.pages else None
     cursors.put(key, cursor)
     dropped = state.transactions.drop_pending(key, cursors) if cursor is None else None
     if cursor is not None and state.level >= levels.IDLE_GROUPS:
@@ -70,6 +71,7 @@ def _move_cursor(state: GroupState, batch: Buffer, _base_offset: Offset) -> Undo
 
     def undo() -> None:
         cursors.put(key, before)
+        cursors.set_pages(key, pages)
         cursors.number_reset(key, reset_number)
         if dropped:
             state.transactions.restore_pending(key, dropped, cursors)

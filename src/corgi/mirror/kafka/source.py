@@ -171,6 +171,10 @@ class KafkaSource:
                     found.append(((topic.name, one.partition), cursor))
         return found
 
+    async def cursor_page(self, place: Place, cursor: CopiedCursor, name: str) -> bytes:
+        """Kafka stores no pages."""
+        return b""
+
     async def acls(self) -> list[Acl]:
         everything = describe_acls.Request(acls.ANY, None, acls.ANY, None, None, acls.ANY, acls.ANY)
         response = await self._brokers.any.ask(everything, describe_acls.Response)

@@ -239,9 +239,9 @@ async def test_failing_keys_stall_no_other_key(mq, name, small_limits, options, 
     assert (await mq.groups.describe("g")).lag == 0
 
 
-@pytest.mark.parametrize("run", ["run", "iterate"])
+@pytest.mark.parametrize("kind", [{}, {"semantics": "exactly_once"}, {"run": "iterate"}])
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_more_failing_keys_than_the_notes_hold_stall_no_other_key(mq, name, monkeypatch, run, restarts):
+async def test_more_failing_keys_than_the_notes_hold_stall_no_other_key(mq, name, monkeypatch, kind, restarts):
     monkeypatch.setattr(streams, "OPEN_MAX", 400)
     await mq.topics.create(name, partitions=1)
     bad = [b"%d" % number for number in range(PARKED_MAX + 50)]
@@ -259,7 +259,7 @@ async def test_more_failing_keys_than_the_notes_hold_stall_no_other_key(mq, name
     def until_handled(count):
         return eventually(lambda: len(set(handled)) == count, lambda: len(set(handled)), timeout_s=99)
 
-    options = {"run": run, "backoff": "4s", "backoff_max": "4s", "attempts": 1000}
+    options = kind | {"backoff": "4s", "backoff_max": "4s", "attempts": 1000}
     async with worker(mq, handle, name, **options):
         await until_handled(len(keys) // 2)
         failing.remove(bad[0])
@@ -273,9 +273,83 @@ async def test_more_failing_keys_than_the_notes_hold_stall_no_other_key(mq, name
     failing.clear()
     async with worker(mq, handle, name, **options):
         await until_handled(len(keys))
+    assert len(handled) == len(keys)
     for key in bad:
-        offsets = [offset for offset in dict.fromkeys(handled) if keys[offset] == key]
+        offsets = [offset for offset in handled if keys[offset] == key]
         assert offsets == sorted(offsets)
+
+
+def stored_pages(virtual_cluster):
+    nodes = [computer.process.node for computer in virtual_cluster.nodes.computers.values()]
+    return [pages for node in nodes for group in node.groups for pages in group.machine.cursors.pages.values()]
+
+
+@pytest.mark.parametrize("semantics", ["at_least_once", "exactly_once"])
+@pytest.mark.parametrize("count", [1_200, pytest.param(10_000, marks=pytest.mark.campaign)])
+async def test_deploy_beside_many_failing_keys_repeats_nothing(mq, name, virtual_cluster, semantics, count):
+    await mq.topics.create(name, partitions=1)
+    keys = [key for number in range(count) for key in (b"bad-%d" % number, b"good-%d" % (number % 50))] * 2
+    await mq.publish_many(name, [(key, b"") for key in keys])
+    handled, is_down = [], True
+
+    async def handle(message):
+        if is_down and message.key.startswith(b"bad"):
+            message.retry(after="1h")
+        else:
+            handled.append(message.offset)
+
+    async def deploy(total, **options):
+        async with worker(mq, handle, name, semantics=semantics, **options):
+            await eventually(lambda: len(handled) >= total, lambda: len(handled), timeout_s=999)
+
+    await deploy(2 * count)
+    assert stored_pages(virtual_cluster)
+    await mq.publish(name, b"", key="last")
+    await deploy(2 * count + 1)
+    is_down = False
+    await deploy(4 * count + 1, backoff_max="1s")
+    assert sorted(handled) == list(range(4 * count + 1))
+    assert not stored_pages(virtual_cluster)
+
+
+async def test_deploy_behind_a_slow_key_repeats_nothing(mq, name):
+    """The messages between the slow ones need more ranges than a checkpoint has."""
+    await mq.topics.create(name, partitions=1)
+    await mq.publish_many(name, [(b"slow", b""), (b"quick", b"")] * 1_200)
+    handled = []
+
+    async def handle(message):
+        await asyncio.sleep(pause_s if message.key == b"slow" else 0)
+        handled.append(message.offset)
+
+    for pause_s in (5, 0):  # noqa: B007 - the handler reads it
+        async with worker(mq, handle, name):
+            await asyncio.sleep(12)
+    assert sorted(handled) == list(range(2_400))
+
+
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_results_beside_many_failing_keys_survive_failovers(mq, name, virtual_cluster):
+    await mq.topics.create(name, partitions=1)
+    await mq.topics.create("out", partitions=3)
+    keys = [key for number in range(PARKED_MAX + 50) for key in (b"bad-%d" % number, b"good")] * 6
+    await mq.publish_many(name, [(key, b"%d" % offset) for offset, key in enumerate(keys)])
+
+    async def handle(message):
+        if message.key != b"good" and node:
+            return message.retry(after="1h")
+        return "out", message.value, message.value
+
+    for node in (1, 2, 3, 0):
+        async with worker(mq, handle, name, semantics="exactly_once", backoff_max="1h" if node else "1s"):
+            await asyncio.sleep(0.05)
+            if node:
+                virtual_cluster.nodes.kill(node)
+            await asyncio.sleep(30)
+        if node:
+            virtual_cluster.nodes.start(node)
+            await asyncio.sleep(10)
+    assert sorted([int(result.value) async for result in mq.replay("out")]) == list(range(len(keys)))
 
 
 async def test_checkpoint_covers_no_parked_message(mq, name, small_limits):

@@ -7,9 +7,10 @@ for a partition are packed into batches up to their topic's size limit.
 from corgi.base.ids import Offset
 from corgi.base.jobs.trace_records import HANDLED_RANGES_MAX, CommitDetail
 from corgi.base.limits import KIB
-from corgi.client.consume.partitions.units import AssignedUnit, Checkpoint, Finished, InFlightCommit
+from corgi.client.consume.partitions.units import AssignedUnit, Finished, InFlightCommit
 from corgi.client.consume.result_batches import ResultBatches, size_of
-from corgi.client.core.unit_notes import NO_NOTES, encode_notes, notes_of
+from corgi.client.core.parked_keys import Checkpoint
+from corgi.client.core.unit_notes import NO_NOTES, encode_notes, notes_of, table_for
 from corgi.client.publish.transactions import PartitionKey
 from corgi.wire.group_bounds import RESULTS_MAX
 from corgi.wire.group_messages import CommitEntry
@@ -18,17 +19,23 @@ RESULT_BYTES = 512 * KIB  # per commit, unless a single message has more
 PARTS_MAX = 256  # batches per commit, with the same exception
 
 
-def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
-    """Return the unit's next commit, or None if there is nothing new. ``group`` is its Paxos group."""
+def prepare(unit: AssignedUnit, group: int, *, is_whole: bool, has_pages: bool) -> InFlightCommit | None:
+    """Return the unit's next commit, or None if there is nothing new. ``group`` is its Paxos group.
+
+    With ``is_whole``, the commit covers every finished message, if the cluster ``has_pages`` for that.
+    """
     load = ResultBatches()
     taken = [] if unit.reset else _take(unit.finished, load)  # a transaction cannot move an offset back
     for one in taken:
         unit.progress.done(one.offset)
-    offset, ranges = checkpoint = unit.parked.checkpoint(unit.progress)
-    notes = notes_of(checkpoint, unit.progress, unit.counts, unit.parked)
+    checkpoint, cut = unit.parked.checkpoint(unit.progress, is_whole=is_whole and has_pages)
+    offset, ranges = checkpoint
+    notes = notes_of(checkpoint, unit.progress, unit.counts, unit.parked, cut)
     if checkpoint == unit.committed and notes == unit.notes and not taken and not unit.reset and not unit.handed:
         return None
-    unit.notes = notes
+    unit.notes, page = notes, b""
+    if unit.table.pages or (has_pages and notes.parked):
+        unit.table, page = table_for(notes, unit.table)
     parts = load.parts()
     two_phase = len(parts) > RESULTS_MAX or any(part.group != group for part in parts)
     entry = CommitEntry(
@@ -39,13 +46,13 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
         unit.version,
         Offset(offset),
         ranges,
-        unit.metadata if notes is NO_NOTES else encode_notes(notes, checkpoint, unit.metadata),
+        unit.metadata if notes is NO_NOTES else encode_notes(notes, checkpoint, unit.metadata, unit.table),
         unit.reset,
         _detail(unit, checkpoint, taken),
     )
     handed, unit.handed = unit.handed, []
     unit.reset = False
-    return InFlightCommit(entry, parts, two_phase, handed, taken)
+    return InFlightCommit(entry, parts, two_phase, handed, taken, page)
 
 
 def _detail(unit: AssignedUnit, checkpoint: Checkpoint, taken: list[Finished]) -> CommitDetail | None:

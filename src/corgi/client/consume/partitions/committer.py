@@ -11,14 +11,15 @@ several Paxos groups use ``commit_transactions``.
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.support.backoff import Backoff
 from corgi.client.consume.failure_reports import report_commit
 from corgi.client.consume.partitions.commit_transactions import CommitTransactions
 from corgi.client.consume.partitions.commits import prepare
+from corgi.client.consume.partitions.stored_pages import store_page
 from corgi.client.consume.partitions.units import AssignedUnit, InFlightCommit, UnitState
 from corgi.client.core.links import Answer
 from corgi.client.tasks import start_task
@@ -55,7 +56,11 @@ class CommitListener(Protocol):
 
 
 class Committer:
-    """Commits for one consumer. An ``interval_s`` of 0 commits at the end of each event loop iteration."""
+    """Commits for one consumer. An ``interval_s`` of 0 commits at the end of each event loop iteration.
+
+    Attributes:
+        are_whole: Every commit covers all finished messages, as that of a draining unit does. It can need a page.
+    """
 
     def __init__(
         self, shell: Shell, group: str, member: Callable[[], str], interval_s: float, listener: CommitListener
@@ -73,6 +78,7 @@ class Committer:
         self._tasks: set[asyncio.Task[None]] = set()
         self.commits = 0
         self.two_phase = 0  # commits that used two phases
+        self.are_whole = False
         self.closed = False
 
     def touch(self, unit: AssignedUnit, *, now: bool = False) -> None:
@@ -137,10 +143,8 @@ class Committer:
             if commit is None:
                 continue
             unit.sending = True
-            if commit.two_phase:
-                self._start_transaction(group, unit, commit)
-            elif commit.parts:
-                self._send(group, [(unit, commit)])
+            if commit.page or commit.two_phase or commit.parts:
+                self._send_alone(group, unit, commit)
             else:
                 batched.setdefault(group, []).append((unit, commit))
         for group, commits in batched.items():
@@ -151,8 +155,10 @@ class Committer:
 
     def _prepare(self, unit: AssignedUnit, group: int) -> InFlightCommit | None:
         """Build the unit's next commit, if there is one, and mark it as in flight."""
+        is_whole = self.are_whole or unit.state is UnitState.DRAINING
+        has_pages = self._shell.core.routing.has_cursor_pages
         try:
-            unit.in_flight = prepare(unit, group)
+            unit.in_flight = prepare(unit, group, is_whole=is_whole, has_pages=has_pages)
         except CorgiError as error:  # a result cannot be encoded
             del self._dirty[unit]
             self._listener.refused(unit, error)
@@ -163,6 +169,14 @@ class Committer:
             self._listener.all_committed(unit)
         return unit.in_flight
 
+    def _send_alone(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
+        if commit.page:
+            self._start(self._store_page(unit, commit))
+        elif commit.two_phase:
+            self._start_transaction(group, unit, commit)
+        else:
+            self._send(group, [(unit, commit)])
+
     def _start_transaction(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
         if not self.two_phase:
             logger.info(
@@ -171,18 +185,36 @@ class Committer:
             )  # fmt: skip
         self.two_phase += 1
         self.commits += 1
-        task = start_task(self._run_transaction(group, unit, commit), loop=self._shell.loop)
+        self._start(self._run_transaction(group, unit, commit))
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = start_task(work, loop=self._shell.loop)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """Report a bug in the client, in a task that is never awaited."""
+        self._tasks.discard(task)
+        if not task.cancelled() and isinstance(fault := task.exception(), Exception):
+            self._shell.fail(fault)
+
+    async def _store_page(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
+        """Store the commit's page, and then let the commit be sent."""
+        try:
+            await store_page(self._shell, self._group, unit, commit.page)
+        except CorgiError as error:
+            self._conclude(unit, commit, error)
+            return
+        unit.sending = False
+        if unit.in_flight is commit:
+            unit.in_flight = commit._replace(page=b"")
+            self.touch(unit, now=True)
 
     async def _run_transaction(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
-        try:
-            outcome = await self._transactions.store(self._group, self._member(), group, commit)
-            if outcome is None:
-                report_commit(self._shell, self._group, self._member(), group, commit.entry)
-            self._conclude(unit, commit, outcome)
-        except Exception as fault:  # noqa: BLE001 - a bug in the client, in a task that is never awaited
-            self._shell.fail(fault)
+        outcome = await self._transactions.store(self._group, self._member(), group, commit)
+        if outcome is None:
+            report_commit(self._shell, self._group, self._member(), group, commit.entry)
+        self._conclude(unit, commit, outcome)
 
     def _send(self, group: int, commits: list[tuple[AssignedUnit, InFlightCommit]]) -> None:
         entries = tuple([commit.entry for _, commit in commits])

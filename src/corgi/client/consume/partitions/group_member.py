@@ -23,6 +23,7 @@ from corgi.client.consume.partitions.heartbeat_keeper import HeartbeatKeeper
 from corgi.client.consume.partitions.idle_warnings import warn_while_idle
 from corgi.client.consume.partitions.pending_results import until_stored
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
+from corgi.client.consume.partitions.stored_pages import read_table
 from corgi.client.consume.partitions.streams import Streams
 from corgi.client.consume.partitions.units import (
     AssignedUnit,
@@ -112,6 +113,7 @@ class GroupMember:
         )
         interval_s = 0.0 if options.semantics != "at_least_once" else options.commit_interval_s
         self.committer = Committer(shell, options.member.group, lambda: self.membership.member, interval_s, self)
+        self.committer.are_whole = options.semantics == "exactly_once"
         core = shell.core
         backoff = Backoff(core.options.retry_min_s, core.options.retry_max_s, lambda: 0.5)
         self.membership = Membership(
@@ -151,6 +153,11 @@ class GroupMember:
         for unit, found in waiting.items():
             if self.units.get(unit.key) is unit:
                 self._begin(unit, found)
+
+    @property
+    def stores_all_keys(self) -> bool:
+        """Whether the cluster stores any number of parked keys."""
+        return self._shell.core.routing.has_cursor_pages
 
     # Taking
 
@@ -361,7 +368,8 @@ class GroupMember:
         unit.end()
         self._progressed.set()
         fresh = AssignedUnit(self._settler, unit.topic, key, epoch, unit.version, unit.metadata)
-        fresh.notes = notes
+        if notes is not NO_NOTES:
+            fresh.notes, fresh.table = notes, unit.table
         self.units[key] = fresh
         self.streams.detach(unit)
         self._begin_later(fresh, self.start_offsets.read(fresh, self.membership.member))
@@ -415,6 +423,7 @@ class GroupMember:
 
     async def _store_all(self) -> None:
         """Wait until every unit's progress is committed."""
+        self.committer.are_whole = True
         self.commit_positions()
         while not all(map(self.committer.idle, self.units.values())):
             self._progressed.clear()
@@ -449,6 +458,9 @@ class GroupMember:
             self._shell.core.need_topic(unit.topic)  # the coordinator has learned of the added partition first
             self._begin_later(unit, asyncio.sleep(ROUTE_RETRY_S, found))
             return
+        if found.committed and unit.unread_table is not None:
+            self._begin_later(unit, self._with_table(unit, found))
+            return
         unit.committed = (found.offset, found.ranges) if found.committed else None
         notes = unit.notes if found.committed else unit.notes._replace(parked_end=0, parked=())
         unit.begin(found.offset, found.ranges, notes, found.suspects_end)
@@ -456,6 +468,10 @@ class GroupMember:
             unit.reset = True
             self.committer.touch(unit, now=True)
         self.streams.attach(unit)
+
+    async def _with_table(self, unit: AssignedUnit, found: StartOffset) -> StartOffset:
+        await read_table(self._shell, self.options.member.group, unit)
+        return found
 
     def _begin_later(self, unit: AssignedUnit, finding: Coroutine[Any, Any, StartOffset]) -> None:
         """Start the unit once its start offset is known."""

@@ -220,7 +220,7 @@ class PartitionSource:
         unit = message.held
         self.suspects.end(unit, message.offset)
         self.member.count_failure(message, delay_s)
-        is_failing = delay_s * message.attempt >= FAILING_S
+        is_failing = delay_s * message.attempt >= FAILING_S or unit.parked.was_head(message.offset, message.key)
         message.attempt += 1
         self._retry(message, delay_s, is_failing=is_failing)
         self._stopped_running(unit)

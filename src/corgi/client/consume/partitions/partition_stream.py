@@ -8,7 +8,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import retried_for
 from corgi.base.topics.filters import stored_filter
 from corgi.client.consume.partitions.units import AssignedUnit, UnitMessage, UnitState
-from corgi.client.core.progress import Progress
 from corgi.client.core.slices import KeyedSlices
 from corgi.client.core.subscriber import Start, Subscription
 from corgi.client.stored_batches import read_stored
@@ -108,7 +107,7 @@ class PartitionStream:
 
     def _take_some(self, open_max: int) -> list[UnitMessage]:
         while self.subscription is not None:
-            capacity = min([_capacity(unit.progress, open_max) for unit in self.units.values()], default=0)
+            capacity = min([self._capacity(unit, open_max) for unit in self.units.values()], default=0)
             if capacity <= 0:
                 break
             if not self._rest:
@@ -125,6 +124,11 @@ class PartitionStream:
             if messages:  # otherwise they all belong to other slices
                 return messages
         return []
+
+    def _capacity(self, unit: AssignedUnit, open_max: int) -> int:
+        """Return how many more messages may be open. Each can split a range, but a single one splits none."""
+        parked = unit.parked.open_heads if self._shell.core.routing.has_cursor_pages else 0
+        return max(1, open_max - unit.progress.unread_ranges) + parked - len(unit.progress.open)
 
     def _messages(self, records: list[DecodedRecord], position: int) -> list[UnitMessage]:
         if self._slices == 1:
@@ -169,7 +173,7 @@ class PartitionStream:
         copies = (retried_for(None, one) for one in records if one.headers)
         if self.subscription is not None and (self.subscription.filter or any(copies)):
             records = self._matching(unit, records, self.subscription)
-        if records and records[0].offset < unit.parked.end:
+        if records and records[0].offset < unit.parked.restored_end:
             records = [record for record in records if not unit.parked.is_complete(record.offset, record.key)]
             self._filtered(unit)
         offsets = [record.offset for record in records]
@@ -200,8 +204,3 @@ class PartitionStream:
                 message.attempt = unit.counts.of(message.offset).failed + 1
                 message._suspect = unit.counts.take_suspect(message.offset)
         return messages
-
-
-def _capacity(progress: Progress, open_max: int) -> int:
-    """Return how many more messages may be open. Each can split a range, but a single one splits none."""
-    return max(1, open_max - progress.unread_ranges) - len(progress.open)

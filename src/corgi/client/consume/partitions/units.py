@@ -10,13 +10,12 @@ from corgi.client.consume.delivered import DETACHED, Delivered, Detached, Settle
 from corgi.client.consume.result_batches import Result
 from corgi.client.core.attempt_counts import AttemptCounts
 from corgi.client.core.lanes import Lanes
-from corgi.client.core.parked_keys import ParkedKeys
+from corgi.client.core.parked_keys import Checkpoint, ParkedKeys
+from corgi.client.core.parked_table import NO_TABLE
 from corgi.client.core.progress import Progress, Range
-from corgi.client.core.unit_notes import NO_NOTES, PREFIX, UnitNotes, decode_notes
+from corgi.client.core.unit_notes import NO_NOTES, PREFIX, UnitNotes, decode_notes, named_table
 from corgi.client.publish.transactions import Part
 from corgi.wire.group_messages import Assigned, CommitEntry, CursorInfo, Unit
-
-Checkpoint = tuple[int, tuple[Range, ...]]
 
 if TYPE_CHECKING:
 
@@ -58,6 +57,7 @@ class InFlightCommit(NamedTuple):
     two_phase: bool  # some results are in another Paxos group than the unit
     handed: list[UnitMessage]  # at most once: the messages to deliver after this commit
     finished: Sequence[Finished] = ()  # the messages whose results it has
+    page: bytes = b""  # a page that the checkpoint names, and that must be stored first
 
 
 class UnitState(Enum):
@@ -80,13 +80,15 @@ class AssignedUnit:
         failing: The messages that hold their lanes during retries. The runner lists only those that it may park.
         metadata: The text that is stored with the checkpoint, without the notes.
         notes: The notes of the last commit, or those that the unit started with.
+        table: The parked keys of those notes, if they are in the cursor's pages.
+        unread_table: The end and the pages of that table, until they have been read.
     """
 
     __slots__ = (
         "batched", "committed", "counts", "failing", "finished", "full", "handed", "has_copies",
         "head_offsets", "in_flight", "is_added", "keeper", "lanes", "metadata", "notes",
         "owner_epoch", "parked", "partition", "progress", "ready", "reset", "retry_at", "running", "sending", "slice",
-        "start", "state", "topic", "topic_id", "version",
+        "start", "state", "table", "topic", "topic_id", "unread_table", "version",
     )  # fmt: skip
 
     def __init__(
@@ -101,6 +103,8 @@ class AssignedUnit:
         self.version = version
         self.metadata = metadata
         self.notes = NO_NOTES
+        self.table = NO_TABLE
+        self.unread_table: tuple[int, list[str]] | None = None
         self.counts = AttemptCounts()
         self.parked = ParkedKeys()
         self.failing: dict[int, UnitMessage] = {}
@@ -134,6 +138,9 @@ class AssignedUnit:
         """Record the cursor that the unit starts from. It keeps its notes of that version, which are not shortened."""
         if self.notes is NO_NOTES or self.version != cursor.version:
             self.notes = decode_notes(cursor.metadata, (cursor.offset, cursor.ranges))
+            end, names = named_table(cursor.metadata)
+            self.table = NO_TABLE
+            self.unread_table = (end, names) if names and self.notes is not NO_NOTES else None
         self.version = cursor.version
         self.metadata = cursor.metadata.partition(PREFIX)[0]
 

@@ -26,6 +26,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.records import encode_batch, read_batch
 from corgi.base.support.tuples import new
+from corgi.base.topics.cursor_pages import CURSOR_BYTES_MAX, CURSOR_PAGES_MAX, page_name
 from corgi.core.state.commands import CursorGuard, Natural, Unsigned32
 from corgi.core.state.consumers.consumer_groups import DELETE_IDLE_GROUPS
 from corgi.core.state.consumers.coordinators import Coordinators
@@ -121,6 +122,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _key = msgspec.msgpack.Decoder(CheckpointKey).decode
 _record = msgspec.msgpack.Decoder(CheckpointRecord).decode
 
+Pages = Mapping[str, bytes]  # replaced, never changed in place
 Change = tuple[CursorKey, Cursor | None]
 ByPartition = dict[tuple[TopicId, int], dict[tuple[str, int], Cursor]]  # then by consumer group and slice
 
@@ -136,10 +138,12 @@ class Cursors:
 
     ``committed_ms`` has the elapsed time of each consumer group's last commit, from feature level 9 on.
     ``reset_numbers`` has the number of each cursor's last reset (``reset_steps``). It is not a field of ``Cursor``,
-    which every commit builds, and which earlier releases decode.
+    which every commit builds, and which earlier releases decode. Nor are its ``pages``, which are by name.
     """
 
-    __slots__ = ("_by_group", "_locked", "_pending", "by_partition", "committed_ms", "coordinators", "reset_numbers")
+    __slots__ = (
+        "_by_group", "_locked", "_pending", "by_partition", "committed_ms", "coordinators", "pages", "reset_numbers",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
@@ -148,6 +152,7 @@ class Cursors:
         self.by_partition: ByPartition = {}
         self.committed_ms: dict[str, int] = {}
         self.coordinators = Coordinators()
+        self.pages: dict[CursorKey, Pages] = {}
         self.reset_numbers: dict[CursorKey, int] = {}
 
     def find(self, key: CursorKey) -> Cursor | None:
@@ -161,7 +166,7 @@ class Cursors:
         return self.find(key) or NEW
 
     def put(self, key: CursorKey, cursor: Cursor | None) -> None:
-        """Set the cursor, or delete it if ``cursor`` is None."""
+        """Set the cursor, or delete it if ``cursor`` is None. It keeps the pages that its metadata names."""
         group, topic, partition, number = key
         found = self.by_partition.get((topic, partition))
         if cursor is not None:
@@ -170,10 +175,19 @@ class Cursors:
             if (group, number) not in found:
                 self._by_group.setdefault(group, {})[topic, partition, number] = None
             found[group, number] = cursor
+            if self.pages and key in self.pages:
+                self.set_pages(key, _named(self.pages[key], cursor))
         elif found is not None and found.pop((group, number), None) is not None:
             self._unindex(group, (topic, partition, number))
             if not found:
                 del self.by_partition[topic, partition]
+
+    def set_pages(self, key: CursorKey, pages: Pages | None) -> None:
+        """Replace the pages of a cursor."""
+        if pages:
+            self.pages[key] = pages
+        else:
+            self.pages.pop(key, None)
 
     def number_reset(self, key: CursorKey, number: int) -> None:
         """Store the number of a cursor's last reset, if both exist."""
@@ -191,7 +205,8 @@ class Cursors:
             del self._pending[key]
 
     def _unindex(self, group: str, unit: tuple[TopicId, int, int]) -> None:
-        """Remove a deleted cursor from its consumer group's index, and free the number of its last reset."""
+        """Remove a deleted cursor from its consumer group's index, and free its pages and its reset number."""
+        self.pages.pop(CursorKey(group, *unit), None)
         self.reset_numbers.pop(CursorKey(group, *unit), None)
         units = self._by_group[group]
         del units[unit]
@@ -255,6 +270,24 @@ class Cursors:
         self._check_free(key, beside_pending=beside_pending)
         self._check_capacity(key, level)
         self.put(key, cursor._replace(owner_epoch=owner_epoch, member=member))
+
+    def add_page(self, key: CursorKey, owner_epoch: int, page: bytes) -> None:
+        """Store a page for the cursor's next checkpoint. At the limit, it replaces the pages that are not named yet.
+
+        Raises "consumer-fenced", "metadata-too-large", or at the limit of cursors.
+        """
+        cursor, added = self.get(key), {page_name(page): page}
+        if owner_epoch != cursor.owner_epoch:
+            raise CorgiError("consumer-fenced", f"owner epoch {owner_epoch} no longer owns the cursor")
+        present = self.pages.get(key, {})
+        pages = next(filter(_fit, ({**present, **added}, {**_named(present, cursor), **added})), None)
+        if pages is None:
+            text = f"a cursor may have {CURSOR_PAGES_MAX} pages with {CURSOR_BYTES_MAX} bytes in all"
+            raise CorgiError("metadata-too-large", text)
+        if self.find(key) is None:  # a mirror writes the pages before the cursor
+            self._check_capacity(key, levels.CURSOR_PAGES)
+            self.put(key, cursor)
+        self.pages[key] = pages
 
     def stage(
         self,
@@ -388,6 +421,14 @@ class Cursors:
         elif len(present) >= CURSORS_MAX:
             text = f"a partition stores at most {CURSORS_MAX} committed offsets; {DELETE_IDLE_GROUPS}"
             raise CorgiError("too-many-groups", text)
+
+
+def _named(pages: Pages, cursor: Cursor) -> Pages:
+    return {name: page for name, page in pages.items() if name in cursor.metadata}
+
+
+def _fit(pages: Pages) -> bool:
+    return len(pages) <= CURSOR_PAGES_MAX and sum(map(len, pages.values())) <= CURSOR_BYTES_MAX
 
 
 def _items(by_partition: ByPartition) -> Iterator[tuple[CursorKey, Cursor]]:

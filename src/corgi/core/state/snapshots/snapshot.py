@@ -25,7 +25,7 @@ from corgi.core.state.atomic.transactions import StoredFence
 from corgi.core.state.backups import NO_BACKUPS, BackupState
 from corgi.core.state.commands import CoordinatorTerm
 from corgi.core.state.consumers.consumer_groups import StoredGroup
-from corgi.core.state.consumers.cursors import NO_RESET, Cursor, CursorKey
+from corgi.core.state.consumers.cursors import NO_RESET, Cursor, CursorKey, Pages
 from corgi.core.state.delays.dedup import CapturedIds
 from corgi.core.state.delays.schedules import Schedule
 from corgi.core.state.delays.timer_snapshot import CapturedTimers
@@ -90,6 +90,7 @@ class Scalars(NamedTuple):
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
     cursors: Iterator[tuple[CursorKey, Cursor]]
+    cursor_pages: dict[CursorKey, Pages]
     coordinators: list[CoordinatorTerm]
     settled: Iterator[tuple[SettledKey, Settled]]
     endings: dict[tuple[TopicId, int], EndingRanges]
@@ -139,6 +140,7 @@ class Capture:
             [(window.origin, window.resolved, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
             machine.cursors.captured(),
+            machine.cursors.pages.copy(),
             list(machine.cursors.coordinators.by_home.values()),
             machine.settled.captured(),
             machine.settled.endings.copy(),
@@ -190,8 +192,7 @@ class Capture:
         topics = self._scalars.topics
         for first in range(0, len(topics), PIECE):
             yield SectionKind.TOPICS, [_encode(topics[first : first + PIECE])]
-        while cursors := list(islice(self._scalars.cursors, PIECE)):
-            yield SectionKind.CURSORS, [_encode(cursors)]
+        yield from _cursor_sections(self._scalars)
         for key, one in self._scalars.settled:
             yield from _settled_sections(key, one)
         for place, endings in self._scalars.endings.items():
@@ -216,6 +217,14 @@ class Capture:
         if log in self._left:
             del self._left[log]
             self._seen.append(log.freeze())
+
+
+def _cursor_sections(scalars: Scalars) -> Iterator[Section]:
+    while cursors := list(islice(scalars.cursors, PIECE)):
+        yield SectionKind.CURSORS, [_encode(cursors)]
+    for key, pages in scalars.cursor_pages.items():
+        for name, page in pages.items():
+            yield SectionKind.CURSOR_PAGE, [_encode((key, name, page))]
 
 
 def _level_sections(scalars: Scalars) -> Iterator[Section]:

@@ -142,6 +142,11 @@ class Restorer:
         for key, cursor in cursors:
             self.state.cursors.put(key, cursor)
 
+    def _take_cursor_page(self, section: tuple[CursorKey, str, bytes]) -> None:
+        key, name, page = section
+        cursors = self.state.cursors
+        cursors.set_pages(key, {**cursors.pages.get(key, {}), name: page})
+
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
@@ -283,6 +288,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.WINDOW: (WindowSection, Restorer._take_window),
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),
     SectionKind.CURSORS: (list[tuple[CursorKey, Cursor]], Restorer._take_cursors),
+    SectionKind.CURSOR_PAGE: (tuple[CursorKey, str, bytes], Restorer._take_cursor_page),
     SectionKind.COORDINATORS: (list[CoordinatorTerm], Restorer._take_coordinators),
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),

@@ -50,6 +50,7 @@ class SectionKind(IntEnum):
     OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
     STORE = 31  # msgpack: the object store's owner, and lost objects; since levels.OWNED_STORE, omitted if empty
     QUEUE_TRANSACTIONS = 32  # msgpack: void offsets and open transactions of queues; since levels.QUEUE_TRANSACTIONS
+    CURSOR_PAGE = 35  # msgpack: a page of a cursor, after all cursors; since levels.CURSOR_PAGES
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 

@@ -111,5 +111,8 @@ class ModelSource:
         await asyncio.sleep(0 if stable else self._chance.random() * 0.3)
         return found
 
+    async def cursor_page(self, place: Place, cursor: CopiedCursor, name: str) -> bytes:
+        return b""
+
     async def acls(self) -> list[Acl]:
         return []
