@@ -3,9 +3,11 @@
 import pytest
 
 from corgi.broker.consumers import reset_writes
+from corgi.client.consume.partitions import parking, streams
+from corgi.client.core import unit_notes
 from effort import CAMPAIGN
 from model import known_failures, shrinking
-from model.steps import During, DuringOutage, Fault, Outage, Together
+from model.steps import SHORT_S, During, DuringOutage, Fault, Outage, Together
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
 from model.streams.steps import (
@@ -211,3 +213,23 @@ def test_subscription_keeps_a_key_behind_its_failing_message():
     workers = StartWorker(worker=7), StartWorker(worker=21, kind="subscription", order="none")
     messages = Publish(number=22, keys="b", plan="raise"), Publish(number=25, keys="b")
     StreamRun.check(*workers, *messages, StopWorker(worker=7), seed=1169076165, features=["defaults"])
+
+
+@pytest.mark.parametrize("kind", ["run", "exactly_once"])
+def test_deploy_beside_more_failing_keys_than_the_metadata_holds(monkeypatch, kind):
+    """The limits are those of one stored key, and of two unsettled messages with exactly-once."""
+    for module, name, limit in (
+        (unit_notes, "PARKED_MAX", 1), (parking, "PARKED_MAX", 1), (parking, "FOLLOWERS_MIN", 1),
+        (streams, "EXACT_OPEN_MAX", 2),
+    ):  # fmt: skip
+        monkeypatch.setattr(module, name, limit)
+    monkeypatch.setattr(unit_notes.UnitNotes.shortened, "__defaults__", (1,))
+    failing = [step for n, key in ((2, "a"), (3, "b")) for step in (Publish(n, key), Finish(n, "retry", 9 * SHORT_S))]
+    later = Publish(4, "c", plan="ack"), Publish(5, "c", plan="ack"), Publish(6, "b")
+    deploy = StopWorker(1), StartWorker(7, kind), Publish(8, "c", plan="ack")
+    StreamRun.check(StartWorker(1, kind), *failing, *later, *deploy, features=["parked_keys", "defaults"])
+
+
+def test_result_with_a_new_key_leaves_the_partition_of_its_input():
+    messages = [Publish(number, plan="ack") for number in range(2, 8)]
+    StreamRun.check(StartWorker(1, "exactly_once"), *messages, features=["colocated"], partitions=3)

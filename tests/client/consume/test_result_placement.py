@@ -57,10 +57,10 @@ async def test_result_goes_to_the_partition_of_its_key(mq, caplog, from_queues, 
 
 
 @pytest.mark.parametrize("from_queues", [False, True])
-async def test_colocated_result_stays_in_the_partition_of_its_input(mq, caplog, from_queues):
+async def test_colocated_result_with_a_new_key_goes_to_its_partition(mq, caplog, from_queues):
     await mq.topics.create("orders", partitions=4, queues=from_queues)
     await mq.topics.create("payments", partitions=4, colocate_with="orders")
-    assert all(source == target for source, target in await pay_all(mq, "payments"))
+    assert {partition for _, partition in await pay_all(mq, "payments")} == {await partition_of_key(mq, "payments")}
     assert not warnings_in(caplog)
 
 
@@ -78,7 +78,7 @@ async def test_colocated_table_keeps_its_partitions_after_its_input_has_grown(mq
         await mq.publish("readings", b"%d" % partition, partition=partition)
 
     async def store(reading):
-        return Message(topic="state", key="total", value=reading.value)  # one for each partition
+        return Message(topic="state", key="total", value=reading.value, partition=reading.partition)
 
     await mq.run(store, "readings", group=GROUP, semantics="exactly_once", start="earliest", until_idle=True)
     assert {(one.partition, one.value) async for one in mq.replay("state")} == {(0, b"0"), (1, b"1")}
@@ -110,15 +110,20 @@ async def older_topics(mq, monkeypatch):
     return "payments"
 
 
-async def memory_topics(mq, monkeypatch):
+async def memory_topics(mq):
     await mq.topics.create("orders", partitions=4, durability="memory")
     return await create_placed(mq, "orders", together=True, durability="memory")
 
 
+async def test_result_with_a_new_key_follows_it_in_older_topics(mq, caplog, monkeypatch):
+    payments = await older_topics(mq, monkeypatch)
+    assert {partition for _, partition in await pay_all(mq, payments)} == {await partition_of_key(mq, payments)}
+    assert not warnings_in(caplog)
+
+
 @pytest.mark.virtual_cluster(memory_groups=2)
-@pytest.mark.parametrize("create", [older_topics, memory_topics])
-async def test_worker_that_succeeds_by_coincidence_continues_and_warns_once(mq, caplog, monkeypatch, create):
-    payments = await create(mq, monkeypatch)
+async def test_worker_that_succeeds_by_coincidence_continues_and_warns_once(mq, caplog):
+    payments = await memory_topics(mq)
     assert all(source == target for source, target in await pay_all(mq, payments))
     [warning] = warnings_in(caplog)
     assert "not to that of their key" in warning

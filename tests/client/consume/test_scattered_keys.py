@@ -188,6 +188,16 @@ async def test_key_of_another_partitioner_stays_deleted(mq, name):
     assert {await outcome(mq, name, key) for key in KEYS} == {None}
 
 
+async def test_key_in_a_chosen_partition_stays_deleted(mq, name):
+    await create(mq, name, **QUICK_COMPACTION)
+    for key in KEYS:
+        await put(mq, name, b"old", HOME, key)
+    await asyncio.sleep(0.002)
+    await mq.publish_many(name, [(key, None) for key in KEYS])
+    assert await compact(mq, name) == {key for key in KEYS if partition_of(key, PARTITIONS, "murmur2") != HOME}
+    assert {await outcome(mq, name, key) for key in KEYS} == {None}
+
+
 async def test_value_whose_tombstone_an_earlier_release_may_have_dropped_is_ambiguous(
     virtual_cluster, mq, name, monkeypatch
 ):

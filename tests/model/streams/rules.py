@@ -19,6 +19,11 @@ class Message(msgspec.Struct):
     kind: str  # the header that filters examine
 
 
+def result_key(number, key):
+    """Return the key of a message's exactly-once result. Every other one gets a new key."""
+    return b"customer-%d" % number if number % 2 else key
+
+
 class Progress(msgspec.Struct):
     """One message in one consumer group."""
 

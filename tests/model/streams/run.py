@@ -5,11 +5,12 @@ from math import inf
 from typing import NamedTuple
 
 import corgi
+from corgi.base.topics.partitioners import partition_of
 from corgi.client.core.slices import KeyedSlices
 from model.runs import Run
 from model.states import Mismatch, Stall, expect
 from model.steps import COMMON_STEPS, During, Outage
-from model.streams.rules import GROUPS, OUTPUTS, TOPIC, StreamModel
+from model.streams.rules import GROUPS, OUTPUTS, TOPIC, StreamModel, result_key
 from model.streams.steps import (
     STEPS,
     AddPartition,
@@ -83,7 +84,7 @@ class StreamRun(Run):
 
     async def look(self, *, thorough):
         mq = self.mq
-        seen = Observation([message async for message in mq.replay(TOPIC)], {}, await self._values(OUTPUTS), {}, {})
+        seen = Observation([message async for message in mq.replay(TOPIC)], {}, await self._outputs(), {}, {})
         for group in await mq.groups.list():
             seen.groups[group.name] = await mq.groups.describe(group.name)
             self._note_coordinator(group)
@@ -101,6 +102,14 @@ class StreamRun(Run):
         has_dead_member = all(group.members > len(state.groups[group.name].orders) for state in self.states)
         if has_moved and has_dead_member:
             self.report(f"node {group.coordinator} coordinates {group.name}", lambda _: None)
+
+    async def _outputs(self):
+        """A result with a new key is in that key's partition, so that the key's tombstone follows it in the log."""
+        results = [message async for message in self.mq.replay(OUTPUTS)]
+        for one in [one for one in results if one.key == result_key(int(one.value), None)]:
+            wanted = partition_of(one.key, self.program.partitions, "murmur2")
+            expect("partition of a result with a new key", one.partition, wanted, int(one.value))
+        return sorted([int(message.value) for message in results])
 
     async def _values(self, topic):
         try:
@@ -139,17 +148,20 @@ def _compare_group(described, messages, state, group):
     slices = KeyedSlices(described.slices)
     for unit in described.units:
         own = [one for one in messages if (one.partition, slices[one.key]) == (unit.partition, unit.slice)]
-        _compare_unit(unit, {one.offset: group.progress[int(one.value)] for one in own}, is_whole=described.slices == 1)
+        progress = {one.offset: group.progress[int(one.value)] for one in own}
+        _compare_unit(unit, progress, is_whole=described.slices == 1, may_park=state.has("parked_keys"))
 
 
-def _compare_unit(unit, progress, *, is_whole):
+def _compare_unit(unit, progress, *, is_whole, may_park):
     """Check the committed offset and the lag of a partition or slice. ``progress`` has its messages by offset."""
     incomplete = [offset for offset in progress if not progress[offset].is_complete]
     uncommitted = [offset for offset in progress if offset >= unit.checkpoint]
     expect("first uncommitted message", uncommitted[:1], incomplete[:1], unit)
     # The lag may include commit markers, filtered messages and those of other slices.
     handled = [offset for offset in uncommitted if progress[offset].is_complete and not progress[offset].is_filtered]
-    lag_max = unit.end - max(unit.checkpoint, unit.start) - len(handled)
+    lag_max = unit.end - max(unit.checkpoint, unit.start)
+    if not may_park:  # the lag includes what follows a parked key
+        lag_max -= len(handled)
     if is_whole and not incomplete:
         lag_max = 0
     if not len(incomplete) <= unit.lag <= lag_max:

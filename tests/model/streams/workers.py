@@ -3,7 +3,7 @@
 import asyncio
 
 import corgi
-from model.streams.rules import ATTEMPTS, OUTPUTS, TOPIC, StreamModel
+from model.streams.rules import ATTEMPTS, OUTPUTS, TOPIC, StreamModel, result_key
 
 ACK = ("ack", 0.0)  # a verdict and its delay
 
@@ -84,7 +84,7 @@ class Member:
     async def _handle(self, message):
         await self._handle_list([message])
         if self._step.kind == "exactly_once":
-            return corgi.Message(topic=OUTPUTS, key=message.key, value=message.value)
+            return corgi.Message(topic=OUTPUTS, key=result_key(int(message.value), message.key), value=message.value)
         return None
 
     async def _handle_list(self, messages):

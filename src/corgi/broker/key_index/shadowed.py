@@ -1,6 +1,6 @@
 """The check for values that a table's tombstone hides in other partitions, and that would return without it.
 
-Only the partitions are asked in which a known partitioner would put the key: now, or before the table may have grown.
+Every partition is asked, because a producer or an exactly-once handler may have chosen any.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -9,7 +9,6 @@ from functools import partial
 import msgspec
 
 from corgi.base.ids import Offset, TopicId
-from corgi.base.topics.partitioners import PARTITIONERS
 from corgi.broker.key_index.runs import UnreadableRun
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.service.answers import QueryKind
@@ -26,7 +25,7 @@ class ShadowQuery(msgspec.Struct, frozen=True, array_like=True):
 
     topic: TopicId
     own: int
-    counts: tuple[int, int]  # the lowest and highest number of partitions that the table may have had
+    counts: tuple[int, int]  # Until level 12: older nodes ask only the partitions of a key at these partition counts
     keys: Sequence[bytes]
 
 
@@ -55,11 +54,10 @@ def find_shadowed(
 
 
 def _held_keys(indexes: Callable[[], KeyIndexes], group: PaxosGroup, query: ShadowQuery) -> Iterator[int | None]:
-    counts = range(query.counts[0], query.counts[1] + 1)
+    others = sorted([number for number in group.machine.open_partitions.get(query.topic, ()) if number != query.own])
     ends: dict[int, Offset] = {}  # later messages are newer than the tombstones
     for position, key in enumerate(query.keys):
-        hashes = [partitioner.hash_of(key) for partitioner in PARTITIONERS.values()]
-        for partition in sorted({number % count for number in hashes for count in counts} - {query.own}):
+        for partition in others:
             log = group.machine.partitions.get((query.topic, partition))
             if log is None:
                 continue

@@ -1,21 +1,22 @@
 """The partition of an exactly-once handler's result.
 
-A result goes to the partition of its key, unless its topic was declared to be colocated with the input. Paxos groups
-that two topics merely happen to share change the cost of the commit, and not the partition.
+A result goes to the partition of its key, where publishers put that key's other messages and its tombstone. One that
+keeps its input's key, or has none, stays beside its input in a colocated topic, so that its commit takes one phase.
+Paxos groups that two topics merely happen to share change the cost of the commit, and not the partition.
 
-A colocated result is not moved to the partition of its key, because programs keep state for each partition that way.
-
-There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group:
-the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
+There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group: it keeps
+its key and the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases. A compacted
+topic refuses a new key in the second case.
 """
 
 import logging
 
+from corgi.base.errors import CorgiError
 from corgi.client.core.routing import Routing, TopicRoute
 
 logger = logging.getLogger("corgi.client")
 _UNKNOWN = "the cluster does not record whether these older or copied topics are colocated"
-_COLOCATE_REMEDY = "create the topic with colocate_with, or give each result a partition"
+_COLOCATE_REMEDY = "create the topic with colocate_with and keep the input's key, or give each result a partition"
 
 
 class Placement:
@@ -25,30 +26,38 @@ class Placement:
         self._routing = routing
         self._warned: set[tuple[str, str]] = set()
 
-    def partition(self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None) -> int:
-        """Return the partition of ``target`` for the result of a message in ``input_partition`` of ``source``."""
+    def partition(
+        self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None, input_key: bytes | None
+    ) -> int:
+        """Return the partition of ``target`` for the result of a message in ``source``. Raises "invalid-argument"."""
         group = source.groups[input_partition]
         is_beside = input_partition < target.partitions and target.groups[input_partition] == group
         colocated = source.is_colocated_with(target)
-        if is_beside and colocated and not target.queues:
+        if is_beside and colocated and not target.queues and (key is None or key == input_key):
             return input_partition
-        partition = self._choose(source, input_partition, target, key, is_beside=is_beside)
+        if key is None:
+            partition = input_partition if is_beside else _nearest(target, group, input_partition)
+        elif is_beside and not target.queues and target.partitions > 1:
+            partition = self._keyed_or_beside(source, input_partition, target, key, is_new_key=key != input_key)
+        else:
+            partition = target.keyed[key]
         is_declared = partition == input_partition and colocated
         if target.groups[partition] == group and not is_declared and source.info.settings.in_memory:
             self._warn(source, target, "can be stored only because these memory topics happen to share a Paxos group")
         return partition
 
-    def _choose(
-        self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None, *, is_beside: bool
+    def _keyed_or_beside(
+        self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes, *, is_new_key: bool
     ) -> int:
-        if key is None:
-            return input_partition if is_beside else _nearest(target, source.groups[input_partition], input_partition)
+        obstacle = self._routing.two_phase_obstacle((source, target))
+        if obstacle and is_new_key and target.info.settings.compacted:
+            text = f"a result with a new key cannot go to its partition of the table {target.name!r}: {obstacle}"
+            hint = "keep the input's key, or use topics with one partition or the default durability"
+            raise CorgiError("invalid-argument", text, hint=hint)
+        if not is_new_key and source.is_colocated_with(target) is None:
+            obstacle = _UNKNOWN
         keyed = target.keyed[key]
-        if target.queues or not is_beside or keyed == input_partition:
-            return keyed
-        is_unknown = source.is_colocated_with(target) is None
-        obstacle = _UNKNOWN if is_unknown else self._routing.two_phase_obstacle((source, target))
-        if not obstacle:
+        if not obstacle or keyed == input_partition:
             return keyed
         self._warn(source, target, f"go to the partition of their input, and not to that of their key: {obstacle}")
         return input_partition

@@ -53,8 +53,8 @@ class Results:
             value: Its value.
             key: Its key.
             headers: Its headers.
-            partition: Its partition. By default, that of the key, or that of the input if the topics are colocated and
-                the result's topic has no queues.
+            partition: Its partition. By default, that of the key. In a colocated topic without queues, a result with
+                its input's key, or with none, goes to the partition of its input.
 
         Raises:
             CorgiError: `closed` after the handler has returned, or `invalid-argument`.
@@ -116,7 +116,7 @@ async def placed(shell: Shell, placement: Placement, results: Results, cause: De
     found = []
     for topic, key, value, headers, partition in results.items:
         route = shell.core.routing.topics.get(topic) or await _look_up(shell, topic)
-        number = placement.partition(source, cause.partition, route, key) if partition is None else partition
+        number = placement.partition(source, cause.partition, route, key, cause.key) if partition is None else partition
         if not 0 <= number < route.partitions:
             raise CorgiError(
                 "unknown-partition", f"{topic} has {route.partitions} partitions, so {number} does not exist"
