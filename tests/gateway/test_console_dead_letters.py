@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import sys
 from collections.abc import AsyncIterator
 
 import pytest
@@ -105,3 +106,21 @@ async def test_a_user_who_may_not_count_dead_letters_gets_no_all_clear(capsys: p
         assert await asyncio.to_thread(main, ["queue", "stats", "a", "--group", "sqs", "--cluster", address]) == 0
         out, err = capsys.readouterr()
         assert (out.split()[-1], "dead letters are not counted" in err) == ("unknown", True)
+
+
+@pytest.mark.parametrize("interface", ["console", "http", "command"])
+async def test_plain_topic_letter_is_retried_for_its_group(site: Site, interface: str) -> None:
+    await site.mq.topics.create("a")
+    await fail(site.mq, "a", "g", "no user")
+    if interface == "console":
+        page = await page_with(site.http, "/dead-letters", "1 dead letter, 1 distinct")
+        await page_with(site.http, link(page, "action=retry"), "to g only")
+        assert "Retried 1 dead letter." in (await submit(site.http, link(page, "action=retry"))).text
+    elif interface == "http":
+        done = await site.http.post("/v1/topics/a/dead-letters/resolve?group=g", json={"action": "retry"})
+        assert done.json() == {"resolved": 1, "remaining": 0}
+    else:
+        command = sys.executable, "-m", "corgi", "dlq", "retry", "a", "g", "--cluster", site.mq.servers
+        assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
+    assert (await site.mq.run(lambda _: None, "a", group="g", until_idle=True)).handled == 1
+    assert len([message async for message in site.mq.replay("a")]) == 1

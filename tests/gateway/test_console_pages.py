@@ -220,10 +220,11 @@ async def test_a_consumer_retries_its_dead_letters_with_its_own_permissions(queu
         http.headers["authorization"] = f"Bearer {(await mq.tokens.create('ann')).secret}"
         page = await page_with(http, "/dead-letters", "1 dead letter, 1 distinct")
         done = await submit(http, link(page, "action=retry"))
-        allowed = queues or may_publish  # without queues, a retry publishes the message again
-        assert ("Retried 1 dead letter." if allowed else "permission-denied") in done.text
-        assert len([one async for one in mq.dead_letters("a", group="g").unresolved()]) == (0 if allowed else 1)
-        assert (await mq.groups.describe("g")).lag == (1 if allowed else 0)
+        assert "Retried 1 dead letter." in done.text
+        assert not [one async for one in mq.dead_letters("a", group="g").unresolved()]
+        assert len([one async for one in mq.replay("a")]) == 1
+        async with corgi.connect(broker.servers, user="ann", password="ann-secret") as ann:
+            assert (await ann.run(lambda _: None, "a", group="g", until_idle=True)).handled == 1
 
 
 async def test_jobs_without_a_key_are_listed_among_the_queues(site: Site) -> None:

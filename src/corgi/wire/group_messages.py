@@ -108,7 +108,8 @@ class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
 class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``assignment`` is None if unchanged since the client's epoch. ``missing`` lists topics that do not exist.
 
-    ``level`` is the cluster's feature level.
+    ``level`` is the cluster's feature level. ``retry_topics`` are the group's existing retry topics of the member's
+    topics, unless it has subscribed to them.
     """
 
     TYPE: ClassVar[int] = 143
@@ -119,6 +120,7 @@ class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):
     assignment: tuple[Assigned, ...] | None = None
     missing: tuple[str, ...] = ()
     level: int = 0
+    retry_topics: tuple[str, ...] = ()
 
 
 class CommitEntry(WireMessage, frozen=True, array_like=True, gc=False):

@@ -49,3 +49,12 @@ def test_inspection_methods(servers: str, name: str) -> None:
         report = mq.health(connect_wait=0)
         assert (report["healthy"], report["cluster"], report["findings"]) == (True, mq.cluster, [])
         assert mq.nodes.stop_checks() == {1: mq.nodes.safe_to_stop(1)}
+
+
+def test_plain_topic_letter_is_retried(servers: str, name: str) -> None:
+    with corgi.connect_sync(servers) as mq:
+        mq.topics.create(name)
+        mq.publish(name, b"order")
+        mq.run(lambda message: message.reject(), name, group=name, until_idle=True)
+        assert mq.dead_letters(name, group=name).retry() == (1, 0)
+        assert mq.run(lambda _: None, name, group=name, until_idle=True).handled == 1

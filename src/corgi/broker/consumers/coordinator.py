@@ -16,6 +16,7 @@ from corgi.base import errors
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
+from corgi.base.topics.part_names import retry_topic
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, ConsumerGroup, KafkaHeartbeat, Transfer
 from corgi.broker.consumers.mixing import check_mix, finished_ahead
@@ -103,7 +104,14 @@ class Coordinator(Service):
             if member.is_kafka and (ahead := next((one for one in assignment if one.ranges), None)):
                 self._leave(term, message)
                 raise finished_ahead(name, ahead.name, ahead.partition)
-        return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing, self._host.meta.level)
+        retry_topics = () if member.is_kafka else self._further_retry_topics(name, member.stored.topics)
+        level = self._host.meta.level
+        return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing, level, retry_topics)
+
+    def _further_retry_topics(self, group: str, topics: Collection[str]) -> tuple[str, ...]:
+        """Return the existing retry topics of a member's topics that are not among them."""
+        found = filter(None, [self._topics.get(retry_topic(topic, group)) for topic in topics])
+        return tuple(sorted({one.name for one in found if not one.settings.queues}.difference(topics)))
 
     def find(self, name: str) -> ConsumerGroup | None:
         """Return the group if it has members or a record. Raises "not-leader" if another node coordinates it."""

@@ -83,7 +83,7 @@ class GroupRequests(Service):
         self.deletions = GroupDeletions(host, queries, terms, coordinator, self.changes, filters)
         self.resets = GroupResets(host, sleeps, terms, coordinator, self.changes)
 
-    @handles(g.GroupHeartbeat, permission=rules.may_join, messaging=True)
+    @handles(g.GroupHeartbeat, permission=rules.may_join, reply_filter=rules.readable_retry_topics, messaging=True)
     @handles(KafkaHeartbeat)  # sent only by this node's Kafka API, which has checked the client
     async def heartbeat(self, client: ClientSession, message: g.GroupHeartbeat) -> g.GroupHeartbeatReply:
         return await self._coordinator.heartbeat(client, message)

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corgi.base.auth.access import Operation
+from corgi.base.auth.access import Kind, Operation
 from corgi.broker.access.appends import may_append_all
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, positions
@@ -49,6 +49,12 @@ def may_read_page(check: Check, message: ReadCursorPage, _: memoryview) -> None:
 def may_reset(check: Check, message: g.ResetGroup, _: memoryview) -> None:
     check.group(Operation.READ, message.group)
     check.topic_ids(Operation.READ, message.offsets)
+
+
+def readable_retry_topics(check: Check, reply: g.GroupHeartbeatReply) -> g.GroupHeartbeatReply:
+    """Leave out the retry topics for which the member's next heartbeat would be denied."""
+    names = [name for name in reply.retry_topics if check.caller.may(Operation.READ, Kind.TOPIC, name)]
+    return replace(reply, retry_topics=tuple(names)) if reply.retry_topics else reply
 
 
 def visible_cursors(check: Check, reply: g.CursorsReply) -> g.CursorsReply:

@@ -278,8 +278,9 @@ def retry(
 ) -> int:
     """Redeliver the original messages to this consumer group only.
 
-    This works only for the workers of a topic with queues, and only while the topic
-    stores the original messages and they have not expired. Otherwise, use corgi dlq replay.
+    On a plain topic, the group receives copies from TOPIC.retry.GROUP. On a topic with
+    queues, this works only for queue workers, and only while the topic stores the original
+    messages and they have not expired. Otherwise, use corgi dlq replay.
 
     Example: corgi dlq retry inbox push --error ConnectionError
 
@@ -291,7 +292,7 @@ def retry(
         raise CorgiError(
             "offset-out-of-range",
             f"{plural(retried, 'message')} will be redelivered, but {topic} no longer stores {remaining} more, "
-            f"or would drop them, or {group} read them by offset",
+            f"or would drop them, or {group} would not receive them",
             hint=f"publish them again, to all consumer groups, with: corgi dlq replay {topic} {group}",
         )
     return _report(output, "retried", retried, "will be redelivered")

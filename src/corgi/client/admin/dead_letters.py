@@ -37,6 +37,7 @@ from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.named_letters import NamedSelection, Spans
+from corgi.client.admin.plain_retries import PlainRetries, reads_retry_topic
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.arguments import between, group_name, topic_name
@@ -293,7 +294,10 @@ class DeadLetters:
 
     @write_call
     async def retry(self, select: Selection | None = None) -> Resolution:
-        """Have only this group handle the original messages again. Letters that it would not receive remain."""
+        """Have only this group handle the original messages again. Letters that it would not receive remain.
+
+        On a plain topic, the group receives copies from its retry topic, `TOPIC.retry.GROUP`.
+        """
         settings = (await info_of(self._shell, self._topic)).settings
         is_only_group = settings.cleanup == "settled" and settings.cleanup_groups == (self._group,)
         is_redriven = await self._redriven() is not None
@@ -306,7 +310,13 @@ class DeadLetters:
             except CorgiError as error:
                 if is_redriven or error.code != "permission-denied":  # reopening the originals needs fewer rights
                     raise
-        return await self._resolve(self._reopen, CHUNK_BYTES, select)
+        route = await route_of(self._shell, self._topic)
+        if route.queues:
+            return await self._resolve(self._reopen, CHUNK_BYTES, select)
+        if not await reads_retry_topic(self._shell, route, self._group):
+            return Resolution(0, sum([1 async for _ in selected_letters(self, select)]))
+        retries = PlainRetries(self._shell, route, self._group)
+        return await self._resolve(partial(self._retry_plain, retries=retries), CHUNK_BYTES, select)
 
     async def _copy(self, select: Selection | None, *, is_retry: bool, trust: bool) -> Resolution:
         topic = await info_of(self._shell, self._topic)
@@ -488,6 +498,21 @@ class DeadLetters:
             copies.originals = [place for place in places if 0 <= place[0] < route.partitions and place[1] >= 0]
         return remaining
 
+    async def _retry_plain(
+        self, chunk: Sequence[DeadLetter], _tx: Atomic, *, retries: PlainRetries
+    ) -> list[DeadLetter]:
+        """An unverified letter is trusted: its writer could also have written to the group's retry topic."""
+        route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
+        stored = await self._originals(list(filter(_omitted, chunk)))
+
+        async def publish(letter: DeadLetter) -> bool:
+            if (original := stored.get(letter.offset) if _omitted(letter) else letter) is None:
+                return False
+            partition = _partition_for(route, letter, original.key)
+            return await retries.publish(original, letter, partition, _token_of(dead, letter))
+
+        return await _by_key(publish, chunk)
+
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
         recreated = dead.topic < route.topic  # then an offset in a letter may belong to an earlier topic of this name
@@ -499,7 +524,7 @@ class DeadLetters:
             partition, offset = number_in(letter, letters.PARTITION), number_in(letter, letters.OFFSET)
             if partition not in starts or offset < starts[partition] or (recreated and letter.offset not in found):
                 return False
-            if route.queues and _is_undeliverable(letter, age_ms, self._shell.wall() * 1000):
+            if _is_undeliverable(letter, age_ms, self._shell.wall() * 1000):
                 return False
             try:
                 await reopen_once(self._shell, self._topic, partition, offset, self._group, _token_of(dead, letter))

@@ -82,7 +82,7 @@ class LetterCopies:
 
     async def publish(self, route: TopicRoute, partition: int, copy: RecordFields, dedup_id: bytes) -> bool:
         """Store and record a copy. Return False if it is too large."""
-        if (batch := _smallest_batch(copy, route.batch_bytes_max)) is None:
+        if (batch := smallest_batch(copy, route.batch_bytes_max)) is None:
             return False
         home = int(route.groups[partition])
         offset, _ = await publish_batch(self._shell, route.topic, partition, home, batch, dedup_id, self.settled_for)
@@ -113,7 +113,7 @@ class LetterCopies:
                     await ask_for(self._shell, request, RecordTraceReply, group=int(route.groups[partition]))
 
 
-def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
+def smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
     """Encode one record, compressed if necessary. Return None if it exceeds the limit with every codec."""
     for codec in ("none", "gzip", "zstd"):
         if len(batch := encode_batch([fields], codec=codec)) <= bytes_max:

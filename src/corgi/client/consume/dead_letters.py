@@ -69,7 +69,7 @@ class DeadLetterWriter:
         """Read the topics' metadata again before the next write."""
         self._verified.clear()
 
-    async def place(self, message: Delivered[Any], topic: str, fields: RecordFields) -> Result:
+    async def place(self, message: Message[Any], topic: str, fields: RecordFields) -> Result:
         """Create or widen the topic as needed, and choose the record's partition. Raises CorgiError."""
         async with self._administering:
             route = self._shell.core.routing.topics.get(topic)

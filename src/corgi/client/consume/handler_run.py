@@ -98,8 +98,9 @@ class HandlerRun:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a handler runs, or the run does not know its topics yet."""
-        return self._awaits_topics or any(runner.running for runner in self._runners)
+        """Whether a handler runs, or the run does not know its topics yet. It learns of retry topics as it joins."""
+        is_joining = self._plain_source is not None and not self._plain_source.member.membership.joined
+        return self._awaits_topics or is_joining or any(runner.running for runner in self._runners)
 
     @property
     def finished(self) -> int:
@@ -121,7 +122,8 @@ class HandlerRun:
             await selection.refresh()
             names = tuple(selection.routes)
         batches = [batches_name(name) for name in self._targets]
-        return [*self.options.with_topics(names).member.topics, *batches]
+        found = () if self._plain_source is None else self._plain_source.member.options.optional
+        return [*self.options.with_topics(names, found).member.topics, *batches]
 
     def _with_results(self, routes: Sequence[TopicRoute]) -> Sequence[TopicRoute]:
         """Return the topics whose results this run gives. Raises "invalid-argument" if it cannot give them."""

@@ -139,9 +139,10 @@ class ConsumeOptions:
         """The topics that the user has named."""
         return tuple([topic for topic in self.member.topics if topic not in self.optional])
 
-    def with_topics(self, names: Sequence[str]) -> ConsumeOptions:
-        """Return the same options for other topics, with their retry topics if it has any."""
-        retry_topics = [retry_topic(name, self.member.group) for name in names if self.has_retry_topics]
+    def with_topics(self, names: Sequence[str], found: Iterable[str] = ()) -> ConsumeOptions:
+        """Return the same options for other topics, with the retry topics that it writes, reads or has ``found``."""
+        wanted, own = self.optional.union(found), [retry_topic(name, self.member.group) for name in names]
+        retry_topics = [name for name in own if self.has_retry_topics or name in wanted]
         member = replace(self.member, topics=(*names, *retry_topics))
         return replace(self, member=member, optional=frozenset(retry_topics))
 

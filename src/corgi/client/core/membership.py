@@ -50,7 +50,7 @@ class Listener(Protocol):
     """The consumer's callbacks. Only ``released`` invokes one while the listener is calling the membership."""
 
     def joined(self, missing: tuple[str, ...]) -> None:
-        """The member has joined. Called again when the set of ``missing`` topics changes."""
+        """The member has joined. Called again when the ``missing`` topics or the ``retry_topics`` change."""
         ...
 
     def gained(self, unit: Unit, assigned: Assigned) -> None:
@@ -103,6 +103,7 @@ class Membership:
         self.kept_at = -inf
         self.timeout_s = min(ASK_S_MAX, options.session_ms / 3000)
         self.missing: tuple[str, ...] = ()
+        self.retry_topics: tuple[str, ...] = ()  # that exist, and to which it has not subscribed
         self._requests = requests
         self._routing = routing
         self._clock = clock
@@ -268,9 +269,9 @@ class Membership:
             self._epoch = answer.epoch
             self._assign({(one.topic, one.partition, one.slice): one for one in answer.assignment})
             self._soon()  # the coordinator waits for this assignment to be acknowledged
-        if not self.joined or answer.missing != self.missing:
+        if not self.joined or (answer.missing, answer.retry_topics) != (self.missing, self.retry_topics):
             self.joined = True
-            self.missing = answer.missing
+            self.missing, self.retry_topics = answer.missing, answer.retry_topics
             self._listener.joined(answer.missing)
         self._wake()
 

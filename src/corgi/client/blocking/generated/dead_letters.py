@@ -56,5 +56,8 @@ class DeadLetters:
         )
 
     def retry(self, select: Selection | None = None) -> Resolution:
-        """Have only this group handle the original messages again. Letters that it would not receive remain."""
+        """Have only this group handle the original messages again. Letters that it would not receive remain.
+
+        On a plain topic, the group receives copies from its retry topic, `TOPIC.retry.GROUP`.
+        """
         return self._thread.call(lambda: self._letters.retry(select), limits.evaluating(select, limits.REQUESTS))

@@ -485,7 +485,7 @@ class DatabaseSource:
             offset = await self._store.claim(identity, unit.owner_epoch)
         await history.check(offset)
         if offset == NOT_BEGUN:
-            if not self._starts_at_given_offset():
+            if unit.topic in self._member.options.optional or not self._starts_at_given_offset():
                 offset = await history.inherited_offset()
             if offset == NOT_BEGUN:
                 offset = await self._initial_offset(unit)
@@ -499,7 +499,8 @@ class DatabaseSource:
         return isinstance(start, dict) or start.kind in ("offset", "time")
 
     async def _initial_offset(self, unit: AssignedUnit) -> int:
-        start = self._member.options.start
+        options = self._member.options
+        start = Start("earliest") if unit.topic in options.optional else options.start
         if isinstance(start, dict):
             start = start.get(unit.partition, Start("earliest"))
         elif await self._member.start_offsets.is_new(unit):

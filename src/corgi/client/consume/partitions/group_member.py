@@ -111,6 +111,7 @@ class GroupMember:
         self.streams = Streams(
             shell, options, self.units, lambda: self.membership.member, listener.notify, self.fail, self._filtered
         )
+        self.streams.on_deleted = self.fenced
         interval_s = 0.0 if options.semantics != "at_least_once" else options.commit_interval_s
         self.committer = Committer(shell, options.member.group, lambda: self.membership.member, interval_s, self)
         self.committer.are_whole = options.semantics == "exactly_once"
@@ -143,12 +144,10 @@ class GroupMember:
         The coordinator assigns by name, so it also assigns a topic that was created again. That one may have queues,
         and belong to another source. Its units therefore start only once a call has named its id.
         """
-        self.streams.on_deleted = self.fenced
+        self.streams.follows = True
         self._followed = topics
         if topics.keys() != set(self.options.required):
-            self.options = self.streams.options = self.options.with_topics(list(topics))
-            self.membership.options = self.options.member
-            self.membership.changed()
+            self._subscribe(self.options.with_topics(list(topics)))
         waiting, self._unfollowed = self._unfollowed, {}
         for unit, found in waiting.items():
             if self.units.get(unit.key) is unit:
@@ -294,6 +293,8 @@ class GroupMember:
     # Membership events
 
     def joined(self, missing: tuple[str, ...]) -> None:
+        if found := self.membership.retry_topics:  # they hold the dead letters that an operator has retried
+            self._subscribe(self.options.with_topics(self.options.required, found))
         awaited = [topic for topic in missing if topic not in self.options.optional]
         if awaited:
             logger.warning("consumer group %r is waiting for topics that do not exist: %s", self.options.member.group,
@@ -430,6 +431,11 @@ class GroupMember:
             await self._progressed.wait()
 
     # Units
+
+    def _subscribe(self, options: ConsumeOptions) -> None:
+        self.options = self.streams.options = options
+        self.membership.options = options.member
+        self.membership.changed()
 
     def _filtered(self, unit: AssignedUnit) -> None:
         self.committer.touch(unit)

@@ -37,7 +37,8 @@ class Streams:
         filtered: Callable[[AssignedUnit], None],
     ) -> None:
         self.skipped = 0  # gaps where retention deleted unread messages
-        self.on_deleted: Callable[[AssignedUnit], None] | None = None  # if set, it takes the place of ``fail``
+        self.on_deleted: Callable[[AssignedUnit], None] | None = None  # replaces ``fail`` for a retry topic
+        self.follows = False  # ``on_deleted`` applies to every topic
         self._shell = shell
         self.options = options
         self._units = units
@@ -144,7 +145,8 @@ class Streams:
 
     def _failed(self, stream: PartitionStream, error: CorgiError) -> None:
         """Skip to the oldest stored message if retention has overtaken the stream. Other errors are permanent."""
-        if error.code == "unknown-topic" and self.on_deleted is not None:
+        may_be_deleted = self.follows or stream.key[0] in self.options.optional
+        if error.code == "unknown-topic" and may_be_deleted and self.on_deleted is not None:
             for unit in list(stream.units.values()):
                 self.on_deleted(unit)
             return

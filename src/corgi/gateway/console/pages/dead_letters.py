@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Callable
 from corgi import DeadLetter, Resolution
 from corgi._internal import NamedSelection, read_previews, start_task
 from corgi.base.errors import CorgiError
-from corgi.base.topics.topic_settings import ParsedSettings
 from corgi.gateway import problems
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, message_url
@@ -20,6 +19,7 @@ SOURCES_SHOWN = 10
 ERRORS_SHOWN = 10  # per source, unless it is the only one shown
 INDEX_WAIT_S = 5.0  # for an action; a page shows progress instead
 JOB_WAIT_S = 2.0  # a longer action continues in the background
+_NOT_RECEIVED = "their originals are deleted or expired, or the group would not get them: publish them again instead"
 _REFUSED = "they were refused, or are unverified: see corgi dlq replay --help"
 
 
@@ -80,8 +80,6 @@ async def resolve(visit: Visit) -> Result:
     source, action, monitor = _source(visit), visit.query["action"], visit.monitor
     if action not in ("retry", "replay", "drop"):
         raise CorgiError("invalid-argument", "the action must be retry, replay or drop")
-    if action == "retry" and not ParsedSettings.of((await visit.mq.topics.describe(source.topic)).config).queues:
-        action = "replay"
     if visit.form is None:
         return await _ask(visit, source, action)
     if source in monitor.jobs and not monitor.jobs[source].task.done():
@@ -192,7 +190,7 @@ def _report(job: Job) -> str:
     if (failure := job.task.exception()) is not None:
         return f"{text} Then the action failed: {problems.error_of(failure).message}"
     if remaining := job.task.result().remaining:
-        why = "their originals are deleted or expired: publish them again instead" if job.verb == "retry" else _REFUSED
+        why = _NOT_RECEIVED if job.verb == "retry" else _REFUSED
         return f"{text} {remaining:,} remain, because {why}."
     return text
 

@@ -1,0 +1,54 @@
+"""Retrying the dead letters of a plain topic, through the consumer group's retry topic (ADR 106).
+
+Only that group reads the copy. In the source topic, it would replace the newest value of a table's key.
+"""
+
+from corgi.base.errors import CorgiError
+from corgi.base.jobs import dead_letters as letters
+from corgi.base.topics.part_names import retry_topic
+from corgi.client.admin.letter_copies import smallest_batch
+from corgi.client.consume.dead_letters import DeadLetterWriter, number_in, publish_batch
+from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
+
+REASON = "its dead letter was retried"
+
+
+async def reads_retry_topic(shell: Shell, source: TopicRoute, group: str) -> bool:
+    """Return whether a consumer group reads a plain topic by offset, and has no Kafka members. Raises CorgiError."""
+    try:
+        found = await ask_for(shell, DescribeGroup(group), DescribeGroupReply, group=shell.core.routing.home(group))
+    except CorgiError as error:
+        if error.code != "unknown-group":
+            raise
+        return False
+    has_offsets = any(cursor.topic == source.topic for cursor in found.cursors)
+    return has_offsets and found.kind == "native" and all(one.topic != source.topic for one in found.settled)
+
+
+class PlainRetries:
+    """Writes the retry records of one call. It creates the retry topic if necessary."""
+
+    def __init__(self, shell: Shell, source: TopicRoute, group: str) -> None:
+        self._shell = shell
+        self._source = source
+        self._topic = retry_topic(source.name, group)
+        self._writer = DeadLetterWriter(shell, group)
+
+    async def publish(self, original: Message[bytes], letter: Message[bytes], partition: int, dedup_id: bytes) -> bool:
+        """Store a record for a first attempt of the letter's message. Return False if it is too large.
+
+        It has the present time, so that retention does not delete it before a consumer has read it.
+        """
+        place = number_in(letter, letters.PARTITION), number_in(letter, letters.OFFSET)
+        headers = [header for header in original.headers if header[0] != letters.UNVERIFIED]
+        content = original.key, original.value, headers, int(self._shell.wall() * 1000)
+        fields = letters.letter(content, letters.Origin(self._source.name, *place), 1, REASON)
+        result = await self._writer.place(Message(self._source.name, partition), self._topic, fields)
+        if (batch := smallest_batch(result.fields, result.batch_bytes_max)) is None:
+            return False
+        await publish_batch(self._shell, result.topic, result.partition, result.group, batch, dedup_id)
+        return True

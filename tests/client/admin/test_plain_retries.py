@@ -1,0 +1,129 @@
+"""Retrying the dead letters of a plain topic for their own consumer group."""
+
+import asyncio
+
+import pytest
+from tests.client.consume.runner_variants import MemoryStore
+
+from corgi.base.topics.part_names import retry_topic
+from corgi.client.admin.dead_letters import DeadLetters
+from waiting import eventually
+
+pytestmark = pytest.mark.long
+
+
+async def reject_all(mq, topic, group="billing"):
+    async def reject(message):
+        message.reject("declined")
+
+    await mq.run(reject, topic, group=group, until_idle=True)
+    return mq.dead_letters(topic, group=group)
+
+
+async def handled_by(mq, topic, group="billing", **options):
+    seen = []
+
+    async def handle(message):
+        seen.append(message)
+
+    await mq.run(handle, topic, group=group, until_idle=True, **options)
+    return seen
+
+
+@pytest.mark.parametrize("group", ["billing", "billing/europe"])
+@pytest.mark.parametrize(
+    "options", [{}, {"order": "none"}, {"semantics": "exactly_once"}, {"sharing": "key"}, {"start": "latest"}]
+)
+async def test_only_its_group_receives_a_retried_letter(mq, group, options):
+    await mq.topics.create("orders", partitions=2)
+    await handled_by(mq, "orders", group, **options)
+    await mq.publish_many("orders", [("a", b"1"), ("a", b"2")])
+    await mq.run(lambda message: message.reject(), "orders", group=group, until_idle=True, threads=False, **options)
+    assert len(await handled_by(mq, "orders", "shipping")) == 2
+    assert await mq.dead_letters("orders", group=group).retry() == (2, 0)
+    seen = await handled_by(mq, "orders", group, **options)
+    assert sorted([(one.value, one.attempt, one.header("corgi-topic")) for one in seen]) == [
+        (b"1", 1, b"orders"),
+        (b"2", 1, b"orders"),
+    ]
+    assert await handled_by(mq, "orders", "shipping") == []
+
+
+async def test_retry_keeps_the_newest_value_of_a_table(mq):
+    await mq.topics.create("prices", kind="table")
+    await mq.publish("prices", b"old", key="tea")
+    letters = await reject_all(mq, "prices")
+    await mq.publish("prices", b"new", key="tea")
+    assert await letters.retry() == (1, 0)
+    assert (await mq.get("prices", "tea")).value == b"new"
+
+
+async def test_retried_letter_that_fails_again_names_its_original(mq):
+    await mq.topics.create("orders")
+    await mq.publish_many("orders", [("a", b"1"), ("a", b"2"), ("a", b"3")])
+    letters = await reject_all(mq, "orders")
+    assert await letters.retry(lambda letter: letter.value != b"2") == (2, 0)
+    await reject_all(mq, "orders")
+    assert [(one.origin.topic, one.origin.offset) async for one in letters.unresolved()] == [
+        ("orders", offset) for offset in (1, 0, 2)
+    ]
+
+
+async def iterate(mq, handle, stop):
+    async with mq.subscribe("orders", group="billing") as messages:
+        async for message in messages:
+            async with message:
+                await handle(message)
+            if stop.is_set():
+                return
+
+
+CONSUMERS = {
+    "run": lambda mq, handle, stop: mq.run(handle, "orders", group="billing", stop=stop),
+    "pattern": lambda mq, handle, stop: mq.run(handle, "orders*", group="billing", stop=stop),
+    "iterator": iterate,
+    "database": lambda mq, handle, stop: mq.run_in(MemoryStore({}, handle, 1), "orders", group="billing", stop=stop),
+}
+
+
+@pytest.mark.parametrize("consume", CONSUMERS.values(), ids=CONSUMERS)
+async def test_running_consumer_receives_retries_and_outlives_their_topic(mq, consume):
+    await mq.topics.create("orders")
+    await mq.publish("orders", b"declined", key="a")
+    letters, seen, stop = await reject_all(mq, "orders"), [], asyncio.Event()
+
+    async def handle(message):
+        seen.append(message.value)
+        if message.value == b"last":
+            stop.set()
+
+    running = asyncio.create_task(consume(mq, handle, stop))
+    await asyncio.sleep(5)
+    seen.clear()  # a new database has no offset
+    assert await letters.retry() == (1, 0)
+    await eventually(lambda: seen)
+    await mq.topics.delete(retry_topic("orders", "billing"))
+    await asyncio.sleep(5)
+    await mq.publish("orders", b"last", key="a")
+    await running
+    assert seen == [b"declined", b"last"]
+
+
+async def test_interrupted_retry_is_repeated_without_a_second_copy(mq, monkeypatch):
+    await mq.topics.create("orders")
+    await mq.publish("orders", b"1", key="a")
+    letters = await reject_all(mq, "orders")
+    with monkeypatch.context() as patch:
+        patch.setattr(DeadLetters, "_checkpoint", lambda *_: asyncio.Event().wait())
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(letters.retry(), 5)
+    assert await letters.retry() == (1, 0)
+    assert len(await handled_by(mq, "orders")) == 1
+
+
+async def test_letter_of_a_deleted_group_remains(mq):
+    await mq.topics.create("orders")
+    await mq.publish("orders", b"1")
+    letters = await reject_all(mq, "orders")
+    await mq.groups.delete("billing")
+    assert await letters.retry() == (0, 1)
