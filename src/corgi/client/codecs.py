@@ -2,8 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache, lru_cache, partial
-from math import isfinite
+from functools import lru_cache, partial
 from numbers import Integral, Real
 from types import UnionType
 from typing import Annotated, Any, Literal, cast, get_args, get_origin, override
@@ -13,9 +12,10 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.values.comparison import compare, refusal_of_secret
+from corgi.client.values.construction import constructing_decoder
 from corgi.client.values.defaults import unreadable_defaults
 from corgi.client.values.exactness import exactness_test
-from corgi.client.values.parts import RefusalError, is_model, is_record, parts_of
+from corgi.client.values.parts import RefusalError, is_model, parts_of
 from corgi.client.values.supplements import facts_of, restored, with_facts
 
 Format = Literal["json", "msgpack"]
@@ -81,14 +81,26 @@ def codec_for[V](type_: type[V], format_: Format) -> Codec[V]:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """An earlier result of ``encode_undeclared``, which passes through it unchanged."""
+    """An earlier result of ``encode_sent``, which passes through it unchanged."""
 
     data: bytes
 
 
-def encode_undeclared(value: object) -> bytes:
-    """Return the JSON of a value whose type only its reader declares. Raises "codec"."""
-    return value.data if isinstance(value, Encoded) else _undeclared().encode(value)
+def encode_sent(value: object, type_: Any = None) -> bytes:
+    """Return the JSON of a value for a flow, which must arrive equal as this type or its own class. Raises "codec"."""
+    if isinstance(value, Encoded):
+        return value.data
+    if type_ is not None:
+        try:
+            hash(type_)
+        except TypeError:  # it is annotated with a list, for example
+            return _TypedCodec[Any](type_, "json").encode(value)
+        return _json_codec(type_).encode(value)
+    try:
+        return _codec_of_class(value.__class__).encode(value)
+    except CorgiError as error:
+        hint = f"{error.hint}; to declare the type of a sent value, pass the one that the flow names as type_=TYPE"
+        raise CorgiError("codec", error.message, hint=hint) from error.__cause__
 
 
 class _TypedCodec[V](Codec[V]):
@@ -103,9 +115,10 @@ class _TypedCodec[V](Codec[V]):
         try:
             with DECODER_LOCK:
                 info = msgspec.inspect.type_info(type_)
-                decoder = module.Decoder(type_, dec_hook=_read_custom)
+                decode = module.Decoder(type_, dec_hook=_read_custom).decode
+                decode = constructing_decoder(type_, info, _read_custom, is_json=format_ == "json") or decode
             _check_supported(info)
-        except (TypeError, NameError) as error:
+        except (TypeError, NameError, NotImplementedError) as error:
             remedy = "; for Pydantic models, use pydantic.RootModel[A | B]" * ("one custom type" in str(error))
             raise CorgiError("codec", f"msgspec cannot handle {name}: {error}{remedy}") from error
         # A model's usual form comes first, since readers in other languages may use its computed fields.
@@ -113,7 +126,7 @@ class _TypedCodec[V](Codec[V]):
         self._encoders: list[Encode] = [module.Encoder(enc_hook=hook).encode for hook in hooks]
         self._is_exact = exactness_test(info)
         self._with_offsets = format_ == "msgpack"
-        super().__init__(f"{name} in {'JSON' if format_ == 'json' else format_}", self._encoders[0], decoder.decode)
+        super().__init__(f"{name} in {'JSON' if format_ == 'json' else format_}", self._encoders[0], decode)
 
     @override
     def encode(self, value: V) -> bytes:
@@ -154,50 +167,29 @@ class _TypedCodec[V](Codec[V]):
         for encode in (usual, *others):
             if (data := encode(value) if failures else data) not in failures:
                 try:
-                    return self._compared(value, with_facts(data, facts), encode)
+                    return self._compared(value, with_facts(data, facts))
                 except Exception as error:  # noqa: BLE001 - a validator may raise anything for a default
                     failures[data] = error
         raise failures.popitem()[1]
 
-    def _compared(self, value: V, data: bytes, encode: Encode) -> bytes:
-        """Return the encoding that ``encode`` has made, unless a reader would get another value from it."""
+    def _compared(self, value: V, data: bytes) -> bytes:
+        """Return the encoding of a value, unless a reader would get another value from it."""
         compare(value, restored(self._decode(data), data))
         return data
 
 
-class _UndeclaredCodec(_TypedCodec[Any]):
-    """It compares each record as its own class. The reader's type decides the meaning of the other parts."""
-
-    @override
-    def _compared(self, value: Any, data: bytes, encode: Encode) -> bytes:
-        self._compare_records(value, encode)
-        return data
-
-    def _compare_records(self, value: Any, encode: Encode) -> None:
-        if isinstance(value, float) and not isfinite(value):
-            compare(value, None)
-        if is_record(value) and (own := _codec_of_record(value.__class__)) is not None:
-            own._compared(value, with_facts(encode(value), facts_of(value, with_offsets=False)), encode)
-            return
-        for place, part in (parts_of(value) or {}).items():
-            try:
-                self._compare_records(part, encode)
-            except RefusalError as refusal:
-                raise refusal.at(place) from None
-
-
-@cache
-def _undeclared() -> Codec[Any]:
-    return _UndeclaredCodec(Any, "json")
+@lru_cache(maxsize=1024)
+def _json_codec(type_: Any) -> Codec[Any]:
+    return _TypedCodec(type_, "json")
 
 
 @lru_cache(maxsize=1024)
-def _codec_of_record(cls: type) -> _TypedCodec[Any] | None:
-    """Return None if the class alone does not say how to decode its instances."""
+def _codec_of_class(cls: type) -> Codec[Any]:
+    """A class that cannot be declared, such as a number of NumPy, may still arrive equal."""
     try:
-        return None if getattr(cls, "__parameters__", ()) else _TypedCodec(cls, "json")
+        return _json_codec(cls)
     except CorgiError:
-        return None
+        return _json_codec(Any)
 
 
 def _unencodable(value: Any, encode: Encode, error: Exception) -> RefusalError:

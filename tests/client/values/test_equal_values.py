@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from datetime import time as time_of_day
 from decimal import Decimal
 from enum import Enum, StrEnum
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from threading import Lock
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -33,7 +33,7 @@ from pydantic import (
 from sqlalchemy import orm
 
 from corgi import Codec, CorgiError
-from corgi.client.codecs import codec_for, encode_undeclared
+from corgi.client.codecs import codec_for, encode_sent
 from corgi.client.value_types import ValueType
 from corgi.client.values.supplements import supplement_of, supplemented
 
@@ -321,7 +321,7 @@ def test_unvalidated_default_arrives_unset(value, format_):
 def test_only_unreadable_defaults_are_left_out():
     assert codec_for(Patch, "json").encode(Patch(age=3)) == b'{"age":3,"note":null,"kind":"patch"}'
     assert b'"url":"https://example.com"' in codec_for(Site, "json").encode(Site())
-    assert arrived(Patch, Patch(age=3)) == codec_for(Patch, "json").decode(encode_undeclared(Patch(age=3)))
+    assert arrived(Patch, Patch(age=3)) == codec_for(Patch, "json").decode(encode_sent(Patch(age=3)))
 
 
 def test_harmless_differences_pass():
@@ -409,12 +409,53 @@ def endless(value):
     return endless(value)
 
 
-def test_undeclared_records_are_compared_as_their_own_classes():
-    assert "`$.all[0].token` is a secret" in refusal_of(encode_undeclared, {"all": [Cleanup(token="t0ken")]})
-    assert "`$.item.cents`" in refusal_of(encode_undeclared, Box(Price(cents=3)))
-    assert "finite" in refusal_of(encode_undeclared, [math.nan])
-    assert "contains itself" in refusal_of(encode_undeclared, CYCLE)
-    assert codec_for(Box[StrictLine], "json").decode(encode_undeclared(Box(StrictLine(cents=1)))).item.cents == 1
+@pytest.mark.parametrize(
+    ("value", "annotation", "path"),
+    [
+        ({"total": Decimal("1.50")}, dict[str, Decimal], "`$.total` would arrive as str"),
+        ([NOON], list[datetime], "`$[0]` would arrive as str"),
+        ({7: 1}, dict[int, int], "keys of another type"),
+        ({"all": [Mail("ada")]}, dict[str, list[Mail]], "`$.all[0]` would arrive as dict"),
+        (Box(StrictLine(cents=1)), Annotated[Box[StrictLine], []], "`$.item` would arrive as dict"),
+    ],
+)
+def test_sent_value_that_json_would_change_needs_its_type(value, annotation, path):
+    text = refusal_of(encode_sent, value)
+    assert (path in text, "type_=TYPE" in text) == (True, True)
+    assert repr(codec_for(annotation, "json").decode(encode_sent(value, annotation))) == repr(value)
+
+
+@pytest.mark.parametrize("value", [Decimal("1.50"), NOON, Size.SMALL, Point(NOON), b"\xff", "a", None, {"a": [1.5]}])
+def test_sent_value_arrives_as_its_own_class(value):
+    assert repr(codec_for(Annotated[type(value), "JSON"], "json").decode(encode_sent(value))) == repr(value)
+
+
+def test_sent_value_is_compared():
+    assert "`$.token` is a secret" in refusal_of(encode_sent, Cleanup(token="t0ken"))
+    assert "`$.item.cents`" in refusal_of(partial(encode_sent, type_=Box[Price]), Box(Price(cents=3)))
+    assert "Expected `int`" in refusal_of(partial(encode_sent, type_=int), "1")
+    assert "finite" in refusal_of(encode_sent, [math.nan])
+    assert "contains itself" in refusal_of(encode_sent, CYCLE)
+    assert encode_sent(np.int64(3)) == b"3"
+
+
+class Sparse(BaseModel):
+    note: str | None = Field(None, exclude_if=lambda note: note is None)
+
+
+@pytest.mark.parametrize("value", [Sparse(), Sparse(note=None), Sparse(note="a")])
+def test_conditionally_excluded_field_stays_set(value):
+    received = arrived(Sparse, value)
+    assert (received, received.model_fields_set) == (value, value.model_fields_set)
+
+
+def test_frozendict_keeps_zones_and_set_fields():
+    for annotation, value in [
+        (frozendict[str, datetime], frozendict(pickup=NOON)),
+        (frozendict[datetime, int], frozendict({NOON: 1})),
+    ]:
+        assert repr(arrived(annotation, value)) == repr(value)
+    assert arrived(frozendict[str, Change], frozendict(ada=Change(name="a")))["ada"].model_fields_set == {"name"}
 
 
 class Base(orm.MappedAsDataclass, orm.DeclarativeBase): ...

@@ -406,14 +406,16 @@ class FunctionJob[R](SubmittedJob[R]):
 
     @submit_call
     @override
-    async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
-        return await (await self._connected()).send(name, value, dedup_id=dedup_id)
+    async def send(self, name: str, value: object, *, type_: object = None, dedup_id: str | None = None) -> bool:
+        return await (await self._connected()).send(name, value, type_=type_, dedup_id=dedup_id)
 
     @submit_call
-    async def send_in(self, transaction: Any, name: str, value: object, /, *, dedup_id: str | None = None) -> None:
+    async def send_in(
+        self, transaction: Any, name: str, value: object, /, *, type_: object = None, dedup_id: str | None = None
+    ) -> None:
         """Like `send`, through the app's outbox, with the errors of `Function.submit_in`."""
         outbox = checked_outbox(self._app.outbox, is_async=True, call="send_in")
-        await outbox._send(transaction, OutboxValue.of(self._address, name, value, dedup_id))
+        await outbox._send(transaction, OutboxValue.of(self._address, name, value, dedup_id, type_))
 
     async def _connected(self) -> SubmittedJob[R]:
         mq = await self._app._link().client()
@@ -427,7 +429,9 @@ class BlockingFunctionJob[R](BlockingJob[R]):
         super().__init__(job._app._link().thread(), job)
         self._app = job._app
 
-    def send_in(self, transaction: Any, name: str, value: object, /, *, dedup_id: str | None = None) -> None:
+    def send_in(
+        self, transaction: Any, name: str, value: object, /, *, type_: object = None, dedup_id: str | None = None
+    ) -> None:
         """Like `FunctionJob.send_in`, with a synchronous outbox."""
         outbox = checked_outbox(self._app.outbox, is_async=False, call="send_in")
-        outbox._send(transaction, OutboxValue.of(self._job._address, name, value, dedup_id))
+        outbox._send(transaction, OutboxValue.of(self._job._address, name, value, dedup_id, type_))

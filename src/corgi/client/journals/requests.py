@@ -3,7 +3,7 @@
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind
-from corgi.client.codecs import encode_undeclared
+from corgi.client.codecs import encode_sent
 from corgi.client.job_ids import JobAddress
 from corgi.client.journals.journal import Journal
 from corgi.client.transport.requests import ask_for, route_of
@@ -51,9 +51,11 @@ async def read_flow(shell: Shell, address: JobAddress, journal: Journal) -> Read
             return reply
 
 
-async def send_value(shell: Shell, address: JobAddress, name: str, value: object, dedup_id: str | None = None) -> bool:
+async def send_value(
+    shell: Shell, address: JobAddress, name: str, value: object, dedup_id: str | None = None, type_: object = None
+) -> bool:
     """Implement ``SubmittedJob.send``, for an address with a partition."""
-    encoded = encode_undeclared(value)
+    encoded = encode_sent(value, type_)
     check_size(encoded, f"the value for {step_name(name)!r}")
     id_ = shell.token() if dedup_id is None else id_of_value(dedup_id)
     route = await route_of(shell, address.topic)

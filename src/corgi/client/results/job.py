@@ -157,12 +157,13 @@ class SubmittedJob[R]:
             yield status
 
     @write_call
-    async def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
+    async def send(self, name: str, value: object, *, type_: object = None, dedup_id: str | None = None) -> bool:
         """Send a value to the job's `wait_for` or `receive` with this name, before or while it waits.
 
         Args:
             name: The name of the wait, which returns the first value, or of the mailbox.
-            value: Anything that has a JSON form of at most 512 KiB.
+            value: Anything that has a JSON form of at most 512 KiB, and would arrive equal as its type.
+            type_: The type that the flow names, such as `dict[str, Decimal]`. By default, the value's class.
             dedup_id: The job ignores the value if one of its last 1,000 has had this name and ID.
 
         Returns:
@@ -173,7 +174,7 @@ class SubmittedJob[R]:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
         shell = self._watch.shell
-        return await send_value(shell, await known_address(shell, self._located), name, value, dedup_id)
+        return await send_value(shell, await known_address(shell, self._located), name, value, dedup_id, type_)
 
     async def _status_of(self, report: Report, progress: object, reader: StepReader) -> JobStatus:
         status = _status_of(report.job, progress)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_results import token_of
 from corgi.base.records import Header
-from corgi.client.codecs import Encoded, encode_undeclared
+from corgi.client.codecs import Encoded, encode_sent
 from corgi.client.core.routing import TopicRoute
 from corgi.client.job_ids import JobAddress, new_token, parse_id, unlocated
 from corgi.client.journals.requests import check_size, id_of_value, step_name
@@ -35,9 +35,9 @@ class OutboxValue(NamedTuple):
     dedup_id: str
 
     @classmethod
-    def of(cls, job: JobAddress, name: str, value: object, dedup_id: str | None) -> OutboxValue:
+    def of(cls, job: JobAddress, name: str, value: object, dedup_id: str | None, type_: object = None) -> OutboxValue:
         """Validate the arguments of ``send_in``. Without an ID, it gets one that only its relays repeat."""
-        encoded = encode_undeclared(value)
+        encoded = encode_sent(value, type_)
         check_size(encoded, f"the value for {step_name(name)!r}")
         id_ = token_hex(16) if dedup_id is None else id_of_value(dedup_id)
         return cls(job.topic, job.id, name, bytes(encoded), supplement_of(encoded), id_)

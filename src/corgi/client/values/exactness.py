@@ -21,7 +21,7 @@ from uuid import UUID
 
 from msgspec import inspect as types
 
-from corgi.client.values.parts import DEPTH_MAX
+from corgi.client.values.parts import DEPTH_MAX, is_pydantic_dataclass
 
 Test = Callable[[Any], bool]
 _EXACT: dict[type, type] = {
@@ -128,7 +128,7 @@ class _Compiler:
 
 def _only_stores(cls: type, fields: list[str]) -> bool:
     """Return whether decoding runs none of a class's own code, such as a validator or the attributes of an ORM."""
-    if hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_attrs__"):
+    if hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_attrs__") or is_pydantic_dataclass(cls):
         return False
     attributes = [getattr_static(cls, name, None) for name in fields] if dataclasses.is_dataclass(cls) else []
     return all(isinstance(one, MemberDescriptorType) or not hasattr(one, "__set__") for one in attributes)

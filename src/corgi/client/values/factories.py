@@ -9,7 +9,7 @@ import msgspec
 
 from corgi.client.values.parts import Place, field_names, is_model
 
-_CONSTANT = (None, list, dict, set, frozenset, tuple, str, dataclasses.MISSING, msgspec.NODEFAULT)
+_CONSTANT = (None, list, dict, frozendict, set, frozenset, tuple, str, dataclasses.MISSING, msgspec.NODEFAULT)
 Path = tuple[Place, ...]
 
 

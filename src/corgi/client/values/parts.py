@@ -46,6 +46,11 @@ def is_model(cls: type) -> bool:
     return hasattr(cls, "model_dump") and hasattr(cls, "model_validate_json")
 
 
+def is_pydantic_dataclass(cls: type) -> bool:
+    """A plain dataclass that inherits from one has a constructor that does not validate."""
+    return dataclasses.is_dataclass(cls) and "__pydantic_validator__" in vars(cls)
+
+
 def adapter_of(annotation: Any) -> Any:
     """Return Pydantic's validator for a part of a model. Raises TypeError if it needs the model's configuration."""
     try:
@@ -107,6 +112,8 @@ def with_parts(value: Any, parts: dict[Place, Any]) -> Any:
         return value
     if isinstance(value, (tuple, *SETS)):
         return getattr(value, "_make", type(value))(parts.values())
+    if isinstance(value, frozendict):
+        return type(value)(parts.values() if 0 in parts else parts)
     if isinstance(value, dict) and 0 in parts:
         value.clear()  # an equal key would not be replaced
         parts = dict(parts.values())

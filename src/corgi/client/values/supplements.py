@@ -4,7 +4,7 @@ It travels beside the encoding, so readers that do not know it are not affected.
 a program may copy the headers of one message to another.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from functools import lru_cache
 from typing import Any
@@ -38,7 +38,7 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         zone: The IANA time zone of a datetime or a time or, if the format has only UTC, an offset in seconds.
-        fields_set: The keys of the fields of a Pydantic model that were set, unless all were.
+        fields_set: The keys of the fields of a Pydantic model that were set, unless all were, and are encoded.
         parts: The facts of its parts, each with the places that share them. No places means every part.
         is_raw: The encoding is the text or the bytes themselves, although it looks like JSON.
         classes: The names of the classes that the writer's fields declare. Only a job's whole argument has them.
@@ -172,9 +172,20 @@ def _fields_set(value: Any) -> tuple[str, ...] | None:
     if not is_model(type(value)):
         return None
     names, keys = value.model_fields_set, _keys_of(value.__class__)
-    if names.issuperset(keys):
+    if names.issuperset(keys) and not _omits_a_field(value):
         return None
     return tuple(sorted([keys[name][0] if name in keys else name for name in names]))
+
+
+def _omits_a_field(model: Any) -> bool:
+    return any(is_omitted(getattr(model, name)) for name, is_omitted in _exclusions(model.__class__))
+
+
+@lru_cache(maxsize=1024)
+def _exclusions(model: Any) -> list[tuple[str, Callable[[Any], bool]]]:
+    """Return the fields that an encoding may lack, each with the test of its value."""
+    tests = [(name, field.exclude, getattr(field, "exclude_if", None)) for name, field in model.model_fields.items()]
+    return [(name, (lambda _: True) if always else test) for name, always, test in tests if always or test]
 
 
 @lru_cache(maxsize=1024)
