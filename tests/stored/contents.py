@@ -984,6 +984,15 @@ async def _check_declaration(mq, name):
     assert controls.key_limits == (corgi.KeyLimits(b"premium", 4, None),)
 
 
+async def _check_result_types(mq, topic):
+    route = await import_module("corgi.client.transport.requests").route_of(mq._shell, topic)
+    messages = import_module("corgi.wire.declaration_messages")
+    request = messages.ListResultTypes(route.topic, 0, "workers")
+    ask_for = import_module("corgi.client.transport.requests").ask_for
+    reply = await ask_for(mq._shell, request, messages.ListResultTypesReply, group=int(route.groups[0]))
+    assert len(reply.types) == 1
+
+
 def _remind(mq, topic, key):
     return mq.publish(topic, b"", key=key, partition=0, deliver_at=datetime(2100, 1, 1, tzinfo=UTC), timer_id="remind")
 
@@ -1251,12 +1260,14 @@ async def write_level_12(mq, prefix):
     """Write the records of level 12."""
     await _write_keyed_ids(mq, f"{prefix}-keyed-ids")
     await _write_parked_keys(mq, f"{prefix}-parked-keys")
+    await _deploy(mq, f"{prefix}-typed")
 
 
 async def check_level_12(mq, prefix):
     """Check and use what ``write_level_12`` stored."""
     await _check_keyed_ids(mq, f"{prefix}-keyed-ids")
     await _check_parked_keys(mq, f"{prefix}-parked-keys")
+    await _check_result_types(mq, f"{prefix}-typed.export")
 
 
 WRITERS = {

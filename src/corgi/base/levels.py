@@ -135,6 +135,7 @@ SWEEPING_TICKS = Level(11)  # a tick can free expired deduplication IDs
 KEYED_IDS = Level(12)  # a deduplication ID applies to one message key
 SUBMITTERS = Level(12)  # a job's name and its deduplication ID record who has submitted it
 CURSOR_PAGES = Level(12)  # a cursor may have pages, which hold any number of failing keys
+RESULT_TYPES = Level(12)  # a function's declaration has the type of its result
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

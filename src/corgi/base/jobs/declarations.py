@@ -44,6 +44,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     limits: ControlChange
     schedule: Cron | None
     argument_type: bytes = b""  # its hash
+    result_type: bytes = b""  # likewise; stored from level 12 on
 
     def limit(self, name: str) -> int | str:
         """Return the declared value of a limit, or its default."""
@@ -77,6 +78,7 @@ class Declared(msgspec.Struct, frozen=True, array_like=True, gc=False):
         scheduled: The last complete takeover declared a schedule and provided for it, so only an operator can have
             deleted it.
         types: The hashes of the argument's types, in the order of their first takeovers, which no rollback changes.
+        result_types: The same for the result (level 12).
     """
 
     foreign: tuple[tuple[str, Origin], ...] = ()
@@ -86,6 +88,7 @@ class Declared(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_complete: bool = True
     scheduled: bool = False
     types: tuple[bytes, ...] = ()
+    result_types: tuple[bytes, ...] = ()
 
 
 def inherited(controls: Controls, *, is_started: bool) -> Declared:
@@ -97,11 +100,12 @@ def inherited(controls: Controls, *, is_started: bool) -> Declared:
 def for_standby(declared: Declared) -> Declared:
     """Return a record with no declaration in force, since a standby may have only a part of the last takeover."""
     fits = len(declared.foreign) <= len(LIMITS) and len(declared.known) <= KNOWN_MAX
-    fits = fits and len(declared.types) <= KNOWN_MAX and all(len(one) <= TYPE_HASH_BYTES_MAX for one in declared.types)
+    for types in (declared.types, declared.result_types):
+        fits = fits and len(types) <= KNOWN_MAX and all(len(one) <= TYPE_HASH_BYTES_MAX for one in types)
     has_limits = all(name in LIMITS for name, _ in declared.foreign)
     if not (fits and has_limits and all(len(one) == FINGERPRINT_BYTES for one in declared.known)):
         raise CorgiError("invalid-argument", "the origins of a consumer group's limits are malformed")
-    return Declared(declared.foreign, known=declared.known, scheduled=declared.scheduled, types=declared.types)
+    return replace(declared, number=0, in_force=None, is_complete=True)
 
 
 def after_change(declared: Declared, before: Controls, change: ControlChange, origin: Origin) -> Declared:
@@ -126,10 +130,11 @@ def after_takeover(declared: Declared, controls: Controls, takeover: Takeover) -
     new = takeover.declaration
     kept = [name for name, origin in declared.foreign if _is_operators(name, getattr(controls, name), origin, new)]
     known, types = _with(declared.known, new.fingerprint), _with(declared.types, new.argument_type)
+    result_types = _with(declared.result_types, new.result_type) if new.result_type else declared.result_types
     foreign = tuple([(name, Origin.OPERATOR) for name in kept])
     limits = {name: new.limit(name) for name in LIMITS if name not in kept}
     change = replace(ControlChange(partitions=takeover.partitions), **limits)
-    return Declared(foreign, takeover.number, new, known, False, declared.scheduled, types), change
+    return Declared(foreign, takeover.number, new, known, False, declared.scheduled, types, result_types), change
 
 
 def _with(known: tuple[bytes, ...], new: bytes) -> tuple[bytes, ...]:

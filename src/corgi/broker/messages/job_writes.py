@@ -6,6 +6,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.auth.directory import Owner
 from corgi.base.cluster.command import CommandKind
@@ -69,7 +70,8 @@ class JobWrites(Service):
         batches = [self._timer_batch(self._host.groups[group], entry) for entry in entries]
         if any(batches):
             self._router.to_publish(*message.partitions[0])
-        stored = [self._stored(client, entry, len(batch)) for entry, batch in zip(entries, batches, strict=True)]
+        level = self._host.groups[group].level
+        stored = [self._stored(client, entry, len(batch), level) for entry, batch in zip(entries, batches, strict=True)]
         command = submit(
             self._host,
             group,
@@ -102,15 +104,19 @@ class JobWrites(Service):
         if len(name) > TIMER_NAME_BYTES_MAX if timer.named else is_named(timer.id):
             raise CorgiError("invalid-argument", "a timer has an invalid id")
 
-    def _stored(self, client: ClientSession, entry: JobEntry, length: int) -> JobEntry:
+    def _stored(self, client: ClientSession, entry: JobEntry, length: int, level: levels.Level) -> JobEntry:
         topic = TopicId(entry.topic)
-        items = [self._checked(client, topic, item) for item in entry.items if not isinstance(item, CopiedTimer)]
+        items = [self._checked(client, topic, item, level) for item in entry.items if not isinstance(item, CopiedTimer)]
         return replace(entry, items=tuple(items), length=length)
 
-    def _checked(self, client: ClientSession, topic: TopicId, item: Item) -> Item:
+    def _checked(self, client: ClientSession, topic: TopicId, item: Item, level: levels.Level) -> Item:
         if isinstance(item, GroupControls) and item.controls is not None:
             check_controls(item.controls)
-            return replace(item, declared=item.declared and for_standby(item.declared))
+            declared = item.declared and for_standby(item.declared)
+            # Until level 12: older nodes would drop the types of the result.
+            if declared is not None and level < levels.RESULT_TYPES:
+                declared = replace(declared, result_types=())
+            return replace(item, declared=declared)
         if not (isinstance(item, CopiedSchedule) and item.batch):
             return item
         if check_plain_batch(memoryview(item.batch)).attributes or len(read_batch(item.batch, checked=True)) != 1:

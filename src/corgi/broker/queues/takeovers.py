@@ -15,6 +15,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Protocol, cast
 
+from msgspec.structs import replace
+
+from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS
@@ -23,7 +26,7 @@ from corgi.base.jobs.queue_controls import LIMITS
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, detail
-from corgi.broker.access.permissions import consumes
+from corgi.broker.access.permissions import consumes, manages
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
@@ -36,7 +39,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.core.state.metadata.topics import Topic
 from corgi.core.state.queues.settlement_records import SettledKey, Settlement
-from corgi.wire.declaration_messages import Declare, DeclareReply
+from corgi.wire.declaration_messages import Declare, DeclareReply, ListResultTypes, ListResultTypesReply
 
 GRACE_S = 5.0  # for a worker of the declaration in force to attach, after its request or after the last one has left
 RETRY_S = 2.0
@@ -109,18 +112,31 @@ class Takeovers(Service):
                 if failure is not None and failure.code != "disk-full":  # the worker's jobs may free the space
                     raise failure
             elif not self._is_in_force(queue, declaration):
-                return self._reply(queue)
+                return self._reply(queue, declaration)
             queue.awaited_until = self._host.clock.now() + GRACE_S
             self._check_at[queue] = queue.awaited_until
             topic, controls = self._topic_of(part), self._led.settled(part, queue.group).controls
             differs = any(getattr(controls, name) != declaration.limit(name) for name in LIMITS)
             differs = differs or await self._schedules.differs(topic, declaration.schedule, self._deadline())
-            return self._reply(queue, differs=differs, may_schedule=self._may_write(client, topic.name))
+            return self._reply(queue, declaration, differs=differs, may_schedule=self._may_write(client, topic.name))
 
-    def _reply(self, queue: _Queue, *, differs: bool = False, may_schedule: bool = True) -> DeclareReply:
+    @handles(ListResultTypes, permission=manages)
+    async def list_result_types(self, _client: ClientSession, message: ListResultTypes) -> ListResultTypesReply:
+        """A deposed leader may lack the newest types, for which a flow then only waits."""
+        async with self._led.leading(message.topic, message.partition) as part:
+            index_of(part)
+            declared = self._led.settled(part, message.group).declared or Declared()
+            type_in_force = b"" if declared.in_force is None else declared.in_force.result_type
+            return ListResultTypesReply(OK, "", declared.result_types, type_in_force)
+
+    def _reply(
+        self, queue: _Queue, own: Declaration, *, differs: bool = False, may_schedule: bool = True
+    ) -> DeclareReply:
         declared = self._declared(queue)
         type_in_force = b"" if declared.in_force is None else declared.in_force.argument_type
-        return DeclareReply(OK, "", differs, may_schedule, declared.types, type_in_force)
+        return DeclareReply(
+            OK, "", differs, may_schedule, declared.types, type_in_force, own.result_type in declared.result_types
+        )
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 
@@ -131,7 +147,8 @@ class Takeovers(Service):
             return declaration.fingerprint not in declared.known
         lacks_schedule = declaration.schedule is not None and not declared.scheduled
         may_add_it = lacks_schedule and self._may_write(client, self._topic_of(queue.part).name)
-        return may_add_it or queue.is_disturbed or not declared.is_complete
+        lacks_result_type = self._storable(queue, declaration).result_type not in (b"", *declared.result_types)
+        return may_add_it or lacks_result_type or queue.is_disturbed or not declared.is_complete
 
     def _may_return(self, queue: _Queue, declaration: Declaration) -> bool:
         """Return whether an earlier declaration may take over, because no worker of the one in force remains."""
@@ -174,7 +191,7 @@ class Takeovers(Service):
 
     async def _take_over(self, queue: _Queue, client: ClientSession, declaration: Declaration) -> None:
         part, topic, declared = queue.part, self._topic_of(queue.part), self._declared(queue)
-        number = declared.number + 1
+        number, declaration = declared.number + 1, self._storable(queue, declaration)
         record = Settlement(takeover=Takeover(number, declaration, topic.partitions))
         queue.is_busy, queue.is_disturbed, queue.vacant_since = True, False, inf
         try:
@@ -193,6 +210,11 @@ class Takeovers(Service):
             queue.is_busy = False
             if not part.ended:
                 self._check_at[queue] = self._host.clock.now() + RETRY_S
+
+    def _storable(self, queue: _Queue, declaration: Declaration) -> Declaration:
+        # Until level 12: older nodes would drop the type of the result.
+        level = self._host.groups[queue.part.group].level
+        return declaration if level >= levels.RESULT_TYPES else replace(declaration, result_type=b"")
 
     async def _copy(self, topic: Topic, group: str, record: Settlement) -> None:
         """Write a takeover in the other partitions, whose leaders may be other nodes."""

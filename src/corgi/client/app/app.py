@@ -151,7 +151,9 @@ class App:
             own_policy = replace(policy, restarts=bool(signature.context_name))
             execution = Execution(call, in_thread, own_policy, timeout_s, continues)
             options = (policy.attempts, policy.backoff_s, policy.backoff_max_s, timeout_s)
-            queue = FunctionQueue(topic, partitions, limits, cron, options, signature.type.hash)
+            queue = FunctionQueue(
+                topic, partitions, limits, cron, options, signature.type.hash, signature.result_type.hash
+            )
             self._functions[own_name] = kind(self, signature, queue, execution)
             return self._functions[own_name]
 

@@ -1,6 +1,6 @@
-"""The type of a function's argument, as the submitters and workers of different deploys compare it (ADR 92).
+"""The types of a function's argument and result, as the programs of different deploys compare them (ADR 92).
 
-Each job has the hash of that type in a header. The hash covers every field and constraint, at any depth.
+Each job has the hash of its argument's type in a header. The hash covers every field and constraint, at any depth.
 `str` and `bytes` are not stored as JSON, so they have their names as hashes, by which every worker knows the format.
 """
 
@@ -16,6 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.jobs.declarations import TYPE_HASH_BYTES_MAX
 from corgi.client.codecs import Codec, codec_for
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.value_types import ValueType
 from corgi.client.values.parts import RefusalError
 from corgi.client.values.supplements import Classes, facts_in, restored, with_facts
 from corgi.client.values.unions import WidenedReader, classes_of
@@ -55,8 +56,11 @@ class ArgumentType:
 
     def with_classes(self, value: bytes) -> bytes:
         """Supplement an encoded argument with the classes of its fields. Raises "codec"."""
+        return self._supplemented(value, classes=self.classes)
+
+    def _supplemented(self, value: bytes, **facts: object) -> bytes:
         try:
-            return with_facts(value, msgspec.structs.replace(facts_in(value), classes=self.classes))
+            return with_facts(value, msgspec.structs.replace(facts_in(value), **facts))
         except RefusalError as refusal:
             raise CorgiError("codec", f"{self._subject}: {refusal}", hint=refusal.hint) from None
 
@@ -95,6 +99,26 @@ class ArgumentType:
         kept = self._codec.encode(self._codec.decode(value) if self.classes else argument)
         difference = _difference(msgspec.json.decode(value), msgspec.json.decode(kept), "$")
         return difference and f"{self._subject}: {difference}"
+
+
+class ReturnedType(ArgumentType):
+    """The annotation of a result, which a flow compares with that of a child's code."""
+
+    def __init__(self, annotation: Any, function: str, declared: ValueType) -> None:
+        super().__init__(annotation, function)
+        self._subject = f"the result of {function}"
+        self._declared = declared
+
+    def with_hash(self, value: bytes) -> bytes:
+        """Supplement an encoded result with the hash, unless it is raw. Raises "codec"."""
+        return value if self._declared.is_raw else self._supplemented(value, type=self.hash.decode())
+
+    def loss_in_result(self, value: bytes, sent_hash: bytes) -> str:
+        """Describe what a flow would not receive of a result, or return ""."""
+        try:
+            return self.loss(value, sent_hash, self._declared.decode(value))
+        except CorgiError as error:
+            return error.message
 
 
 def _described(info: object, seen: dict[object, int]) -> object:

@@ -43,11 +43,13 @@ class FunctionQueue(NamedTuple):
     schedule: Cron | None
     options: tuple[float, ...]
     argument_type: bytes
+    result_type: bytes
 
     def declaration(self) -> Declaration:
         limits = change_of(cast("QueueLimits", {name: one for name, one in self.limits.items() if one is not None}))
-        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options, self.argument_type))
-        return Declaration(sha256(encoded).digest()[:FINGERPRINT_BYTES], limits, self.schedule, self.argument_type)
+        types = self.argument_type, self.result_type
+        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options, *types))
+        return Declaration(sha256(encoded).digest()[:FINGERPRINT_BYTES], limits, self.schedule, *types)
 
 
 class Difference(NamedTuple):

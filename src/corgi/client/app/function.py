@@ -238,7 +238,7 @@ class Function[*A, R](Callee[*A, R]):
         def create(mq: Corgi) -> Awaitable[None]:
             return resolve(missing_topic(mq, self._declaration))
 
-        return Call(self.topic, jobs, priority, self._signature.result, create)
+        return Call(self.topic, jobs, priority, self._signature.result, self._signature.result_type, create)
 
     @override
     async def _run_here(self, job: Message[bytes]) -> R:

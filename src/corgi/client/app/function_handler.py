@@ -16,6 +16,7 @@ from corgi.client.consume.handlers.threads import HandlerThreads, future_safe
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.flows.replay import generated
 from corgi.client.flows.replay.admission import admit, needs_admission
+from corgi.client.flows.replay.callers import CALLERS
 from corgi.client.flows.replay.following import running_job
 from corgi.client.flows.replay.step_work import Hooks
 from corgi.client.flows.replay.steps import Steps, Worker
@@ -57,7 +58,12 @@ class FunctionHandler:
     def encode(self, returned: object) -> bytes | None:
         refuse_dropped()
         encoded = self._signature.result.encode(returned)
-        return None if returned is None else encoded
+        if returned is None:
+            return None
+        has_parts = encoded[:1] in (b"{", b"[")  # which the older code of a calling flow could drop
+        if has_parts and (job := running_job.get()) is not None and job.header(CALLERS) and self._newer.has_result_type:
+            return self._signature.result_type.with_hash(encoded)
+        return encoded
 
     async def _if_admitted(self, attempt: Attempt, job: Delivered[Any], threads: HandlerThreads | None) -> object:
         await admit(self._worker.updates, attempt, job, self._policy)

@@ -39,6 +39,11 @@ class NewerJobs:
         self._answered_at = self._warned_at = -inf
         self._asking: asyncio.Task[None] | None = None
 
+    @property
+    def has_result_type(self) -> bool:
+        """Whether the cluster has recorded the type of this worker's results, so that flows can tell its age."""
+        return self._declared.has_result_type
+
     def check(self, job: Delivered[Any], argument: Message[bytes]) -> None:
         """Raise Postponed or Rejected unless this worker may run a job. A continued flow has another ``argument``."""
         sent = argument.header(ARGUMENT_TYPE)

@@ -9,7 +9,7 @@ from typing import Any, get_args, get_type_hints
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.declarations import ARGUMENT_TYPE
 from corgi.base.records import Header
-from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType
+from corgi.client.app.argument_type import NO_ARGUMENT, ArgumentType, ReturnedType
 from corgi.client.app.context import Context
 from corgi.client.arguments import Headers
 from corgi.client.messages import Message
@@ -33,6 +33,7 @@ class Signature:
     Attributes:
         argument: The type of the argument, or None if there is none.
         type: That type as other deploys see it.
+        result_type: The type of the result, likewise.
         default: The argument's default value, as a tuple with no or one item.
         context_name: The name of the parameter that takes the context, or "".
     """
@@ -56,6 +57,7 @@ class Signature:
         self.type = ArgumentType(hints[arguments[0].name] if arguments else NO_ARGUMENT, name)
         self.default = tuple([one.default for one in arguments if one.default is not one.empty])
         self.result = ResultType(hints["return"], f"the result of {name}")
+        self.result_type = ReturnedType(hints["return"], name, self.result)
 
     def encode(self, arguments: tuple[object, ...]) -> bytes | None:
         """Return the value of a job with these arguments, or None without one. Raises "invalid-argument" or "codec"."""

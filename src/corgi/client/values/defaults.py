@@ -1,7 +1,8 @@
 """The defaults of a Pydantic model's unset fields.
 
-Pydantic validates no default, but does validate one that it reads from JSON. It may convert it, such as the text of an
-``HttpUrl``, or reject it, as in ``name: str = None``. A reader undoes the conversion. A writer omits the rejected ones.
+Without ``validate_default``, Pydantic validates a default only when it reads it from JSON. It may convert it, such as
+the text of an ``HttpUrl``, or reject it, as in ``name: str = None``. A reader undoes the conversion. A writer omits the
+rejected ones.
 """
 
 from collections.abc import Mapping
@@ -40,6 +41,11 @@ def unreadable_defaults(value: Any) -> dict[Any, Any]:
     return found.get("root", {}) if getattr(cls, "__pydantic_root_model__", False) else found
 
 
+def validates_default(field: Any, config: Mapping[str, Any]) -> bool:
+    """Return whether Pydantic validates the default of a field, in a class with this configuration."""
+    return bool(config.get("validate_default") if field.validate_default is None else field.validate_default)
+
+
 @lru_cache(maxsize=1024)
 def _defaults(model: Any) -> list[tuple[str, object, object]]:
     """Return the fields with a constant default, each with that default and what its annotation makes of it."""
@@ -56,6 +62,7 @@ def _convertible_defaults(model: Any) -> list[tuple[str, object, object]]:
         (name, default, validated)
         for name, default, validated in _defaults(model)
         if isinstance(default, _TEXTS) or (validated is not _REJECTED and repr(validated) != repr(default))
+        if not validates_default(model.model_fields[name], model.model_config)
     ]
 
 

@@ -5,9 +5,10 @@ import importlib
 from abc import ABC, abstractmethod
 from functools import cached_property
 from types import get_original_bases
-from typing import Any, TypedDict, TypeVar, get_args, get_origin, get_type_hints, override
+from typing import Annotated, Any, TypedDict, TypeVar, get_args, get_origin, get_type_hints, override
 
 from corgi.client.values.comparison import compare
+from corgi.client.values.defaults import validates_default
 from corgi.client.values.parts import RefusalError, adapter_of, field_names, is_pydantic_dataclass
 
 Fields = dict[str, Any]
@@ -100,7 +101,7 @@ class _PydanticDataclass(LibraryClass):
         values = dict(given)
         for name, field in self._cls.__pydantic_fields__.items():
             if name not in values and not field.is_required():
-                values[name] = field.get_default(call_default_factory=True, validated_data=values)
+                values[name] = self._default(field, values)
             elif name not in values and name in self._arguments:
                 raise _missing(name)
         for field in dataclasses.fields(self._cls):
@@ -108,6 +109,12 @@ class _PydanticDataclass(LibraryClass):
                 object.__setattr__(record, field.name, values[field.name])
         if hasattr(record, "__post_init__"):
             record.__post_init__()
+
+    def _default(self, field: Any, others: Fields) -> Any:
+        default = field.get_default(call_default_factory=True, validated_data=others)
+        if not validates_default(field, self._cls.__pydantic_config__):
+            return default
+        return adapter_of(Annotated[field.annotation, *field.metadata, None]).validate_python(default)
 
 
 class _AttrsClass(LibraryClass):

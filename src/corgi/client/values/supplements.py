@@ -42,6 +42,7 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
         parts: The facts of its parts, each with the places that share them. No places means every part.
         is_raw: The encoding is the text or the bytes themselves, although it looks like JSON.
         classes: The names of the classes that the writer's fields declare. Only a job's whole argument has them.
+        type: The hash of the writer's type. Only the whole result of a flow's child has it.
     """
 
     zone: str | int | None = None
@@ -49,6 +50,7 @@ class Facts(msgspec.Struct, frozen=True, omit_defaults=True):
     parts: tuple[tuple[tuple[Place, ...], Facts], ...] = ()
     is_raw: bool = False
     classes: Classes | None = None
+    type: str = ""
 
 
 class Supplemented(bytes):

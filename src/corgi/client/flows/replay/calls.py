@@ -75,7 +75,10 @@ class _Calling:
         )
         if self._own(EntryKind.CALL) is None or self._unfinished():
             await self._await_children()
-        ended = [_result_of(flow, name, self._call, id_, cast("Entry", one)) for id_, one in journal.children(name)]
+        children = cast("list[tuple[str | None, Entry]]", journal.children(name))
+        if supplemented := [outcome for _, outcome in children if outcome.supplement]:
+            await self._leave_to_newer_code(supplemented)
+        ended = [_result_of(flow, name, self._call, id_, outcome) for id_, outcome in children]
         results = [ended[at] for at in self._call.positions_in(cast("Entry", journal.get(EntryKind.CALL, name)))]
         outcomes = [journal.outcome(token) for _, _, token in self._everyone()]
         ending = self._own(EntryKind.CALL), self._own(EntryKind.SUBMITTED), *outcomes
@@ -88,6 +91,16 @@ class _Calling:
                 finally:
                     del failure, results, ended  # its traceback keeps this frame
         return results
+
+    async def _leave_to_newer_code(self, outcomes: list[Entry]) -> None:
+        """End the attempt, and raise CancelledError, if the function would lose a part of a newer result."""
+        flow, call, now_ms = self._flow, self._call, self._flow.updates.now_ms()
+        for outcome in outcomes:
+            if ending := await flow.updates.newer_results.ending(
+                flow.job, call.topic, call.result_type, outcome, now_ms
+            ):
+                flow.interrupt(ending, hides_errors=True)
+                raise asyncio.CancelledError
 
     def _check_stored(self) -> None:
         call, first = self._call, self._journal.get(EntryKind.CALL, self._name)

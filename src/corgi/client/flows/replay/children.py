@@ -20,6 +20,7 @@ from corgi.client.flows.replay.callers import CALLERS, callers_header, callers_o
 from corgi.client.flows.replay.errors import StepError
 from corgi.client.flows.replay.following import following
 from corgi.client.flows.replay.journal_updates import JournalUpdates
+from corgi.client.flows.replay.newer_results import DeclaredResult
 from corgi.client.flows.replay.submissions import Submission
 from corgi.client.job_ids import JobAddress
 from corgi.client.journals.journal import Journal
@@ -49,6 +50,7 @@ class Call(NamedTuple):
     jobs: Sequence[Message[bytes]]
     priority: int | None
     result: ValueType
+    result_type: DeclaredResult
     create: Callable[[Corgi], Awaitable[object]]
     is_list: bool = False
 

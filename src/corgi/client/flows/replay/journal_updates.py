@@ -20,6 +20,7 @@ from corgi.base.support.backoff import Backoff
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.flows.replay.lingering import Lingering
+from corgi.client.flows.replay.newer_results import NewerResults
 from corgi.client.flows.replay.submissions import Submissions
 from corgi.client.journals.journal import Journal
 from corgi.client.results.watch import RETRY_S, is_outage, outlast_outage
@@ -75,6 +76,7 @@ class JournalUpdates:
         self.shell = shell = mq._shell
         self.marks: dict[tuple[int, int], int] = {}
         self.lingering = Lingering(shell)
+        self.newer_results = NewerResults(shell)
         self.submissions = Submissions(shell)
         self._queues: dict[Place, deque[_Update]] = {}
         self._senders: set[asyncio.Task[None]] = set()

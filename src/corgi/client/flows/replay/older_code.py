@@ -21,7 +21,7 @@ from corgi.client.journals.journal import Journal
 logger = logging.getLogger("corgi.client")
 WAIT_S_MAX = 86_400.0  # from the patch's entry
 UNSURE_WAIT_S_MAX = 600.0  # the same, if no operation follows it
-DELAY_S_MIN, DELAY_S_MAX = 1.0, 60.0  # of one postponement, which is a quarter of the patch's age
+DELAY_S_MIN, DELAY_S_MAX = 1.0, 60.0  # of one postponement
 
 
 def ending(
@@ -45,8 +45,13 @@ def ending(
             continue
         if age_s < limit_s:
             logger.warning("%s waits for a worker whose code has the patch %r", location(job), patch.name)
-            return Waiting(min(max(age_s / 4, DELAY_S_MIN), DELAY_S_MAX))
+            return Waiting(postponement_s(age_s))
         if after is not None:
             text = f"the flow has taken the new path of the patch {patch.name!r}, which this worker's code lacks"
             return CorgiError("invalid-step", text, hint="deploy code that has the first step of that path")
     return None
+
+
+def postponement_s(age_s: float) -> float:
+    """Return how long a flow waits for newer code, which has left something of this age in its journal."""
+    return min(max(age_s / 4, DELAY_S_MIN), DELAY_S_MAX)
