@@ -45,6 +45,9 @@ class Shop:
     def await_acknowledgement(self, offset: int = 0) -> None:
         eventually_sync(lambda: any(event.kind == "done" for event in self.mq.trace(QUEUE, at=(0, offset))[0].events))
 
+    def await_mark(self) -> None:
+        eventually_sync(lambda: self.starts() and self.mq.queues.stats(MARKS, group=jobs.GROUP).running)
+
     def await_no_marks(self) -> None:
         def count() -> int:
             stats = self.mq.queues.stats(MARKS, group=jobs.GROUP)
@@ -68,41 +71,46 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         node.close()
 
 
-@pytest.mark.parametrize("pool", ["prefork", "solo", "gevent"])
-def test_task_of_a_killed_worker_fails_and_can_be_retried(shop: Shop, pool: str) -> None:
-    first = shop.task("first").set(headers={"corgi_key": "tenant"}, priority=3)
+@pytest.mark.parametrize(("pool", "key"), [("prefork", b"tenant"), ("solo", None), ("gevent", b"tenant")])
+def test_task_of_a_killed_worker_fails_and_can_be_retried(shop: Shop, pool: str, key: bytes | None) -> None:
+    first = shop.task("first").set(headers=key and {"corgi_key": key.decode()}, priority=3)
     last = (first | shop.task("last")).delay()
     with worker(shop.app, pool, 1):
-        shop.await_acknowledgement()
+        shop.await_mark() if key else shop.await_acknowledgement()
     shop.release()
     with worker(shop.app, "solo", 1):
         with pytest.raises(WorkerLostError, match="while the task ran"):
             last.get(PATIENCE_S)
         [letter] = eventually_sync(shop.letters)
-        assert (letter.key, letter.header("corgi-priority"), shop.starts()) == (b"tenant", b"3", ["first"])
+        assert (letter.key, letter.header("corgi-priority"), shop.starts()) == (key, b"3", ["first"])
         assert letter.origin == corgi.TracePlace(QUEUE, 0, 0)
         shop.mq.dead_letters(QUEUE, group=jobs.GROUP).retry()
         eventually_sync(lambda: shop.starts() == ["first", "first", "last"])
 
 
-def test_running_task_frees_its_key_and_leaves_no_mark(shop: Shop) -> None:
+def test_running_task_holds_its_key_through_a_warm_shutdown(shop: Shop) -> None:
     for name in "ab":
         shop.task(name, "note_quietly").apply_async(headers={"corgi_key": "tenant"})
     with worker(shop.app, "threads", 2) as process:
-        eventually_sync(lambda: shop.starts() == ["a", "b"])
-        shop.await_acknowledgement(1)
+        shop.await_mark()
         process.terminate()
-        shop.release()
-        assert process.wait(PATIENCE_S) == 0
-    shop.await_no_marks()
+        with worker(shop.app, "threads", 2):
+            assert shop.app.tasks["add"].delay(1, 2).get(PATIENCE_S) == 3
+            stats = shop.mq.queues.stats(QUEUE, group=jobs.GROUP)
+            assert (shop.starts(), stats.unsettled >= 2) == (["a"], True)
+            shop.release()
+            assert process.wait(PATIENCE_S) == 0
+            shop.await_acknowledgement(1)
+            shop.await_no_marks()
+    assert shop.starts() == ["a", "b"]
     assert shop.letters() == []
 
 
-@pytest.mark.parametrize("task", ["note", "note_quietly"])
-def test_late_success_replaces_the_failure_and_the_letter(shop: Shop, task: str) -> None:
-    result = shop.task("slow", task).delay()
+@pytest.mark.parametrize(("task", "key"), [("note", None), ("note_quietly", None), ("note", "tenant")])
+def test_late_success_replaces_the_failure_and_the_letter(shop: Shop, task: str, key: str | None) -> None:
+    result = shop.task("slow", task).apply_async(headers=key and {"corgi_key": key})
     with worker(shop.app, "threads", 1) as frozen:
-        shop.await_acknowledgement()
+        shop.await_mark() if key else shop.await_acknowledgement()
         os.kill(frozen.pid, signal.SIGSTOP)
         with worker(shop.app, "solo", 1):
             eventually_sync(shop.letters)
@@ -131,7 +139,7 @@ def test_task_that_ends_while_its_worker_is_cut_off_keeps_no_letter(shop: Shop) 
 def test_task_that_ran_again_before_its_mark_was_read_gets_no_letter(shop: Shop) -> None:
     shop.task("again", "note_quietly").delay()
     with mock.patch.dict(os.environ, TEST_CELERY_ONLY_MARKS="1"), worker(shop.app, "threads", 1):
-        eventually_sync(lambda: shop.starts() and shop.mq.queues.stats(MARKS, group=jobs.GROUP).running)
+        shop.await_mark()
         shop.mq.queues.pause(MARKS, group=jobs.GROUP)
     shop.release()
     with worker(shop.app, "solo", 1):
@@ -168,10 +176,11 @@ def test_restart_of_the_cluster_loses_no_running_task(shop: Shop) -> None:
     assert shop.letters() == []
 
 
-def test_task_that_a_cold_shutdown_cancels_is_dead_lettered(shop: Shop) -> None:
-    result = shop.task("cancelled").delay()
+@pytest.mark.parametrize("key", [None, "tenant"])
+def test_task_that_a_cold_shutdown_cancels_is_dead_lettered(shop: Shop, key: str | None) -> None:
+    result = shop.task("cancelled").apply_async(headers=key and {"corgi_key": key})
     with worker(shop.app, "prefork", 1) as process:
-        shop.await_acknowledgement()
+        shop.await_mark() if key else shop.await_acknowledgement()
         process.send_signal(signal.SIGQUIT)
         process.wait(PATIENCE_S)
     with worker(shop.app, "solo", 1):

@@ -116,10 +116,11 @@ class Message(kombu.message.Message):  # type: ignore[misc]
         return not self._withdrawn
 
     def keep_running(self) -> None:
-        """Report that the task is about to be acknowledged, and runs until `finish`."""
+        """Report that Celery is about to acknowledge the task, which runs until `finish`."""
         assert self.arrival.lease is not None
-        lifecycle.keep_running(self.arrival.lease)
-        self.early_start = Start(self.arrival.lease, self.ack_lease)
+        if self.arrival.lease.key is None:  # otherwise it stays leased, to hold its key
+            lifecycle.keep_running(self.arrival.lease)
+        self.early_start = Start(self.arrival.lease, self.source, self.ack_lease)
 
     def finish(self, *, abandoned: bool = False) -> None:
         """Report the end of the task. `abandoned`: it has no outcome, and counts as lost."""
@@ -128,7 +129,7 @@ class Message(kombu.message.Message):  # type: ignore[misc]
         self.early_start = None  # which refers to this message
         lifecycle.finish_running(start.task)
         if start.finish(abandoned=abandoned):
-            self.channel.acknowledge(self, start.conclude)
+            self.channel.acknowledge(self, partial(self.source.broker.starts.conclude, start))
 
     def postpone(self, wait_s: float) -> None:
         """Withdraw a message that has not started, and have it delivered again later."""
@@ -142,10 +143,11 @@ class Message(kombu.message.Message):  # type: ignore[misc]
         self._withdrawn = True
         self.channel.forget(self)
 
-    def ack_lease(self) -> None:
+    def ack_lease(self) -> Settlement:
         """Acknowledge the lease. This runs in the client's thread."""
         assert self.arrival.lease is not None
         self._stored = self.channel.last_ack = self.arrival.lease.ack()
+        return self._stored
 
     def discard_body(self) -> None:
         """Free the pieces of a large body, once the acknowledgement is stored. No dead letter may refer to them."""
@@ -498,7 +500,7 @@ class Channel(StdChannel):  # type: ignore[misc]
                 else:
                     self.acknowledge(message, message.ack_lease)
 
-    def acknowledge(self, message: Message, call: Callable[[], None]) -> None:
+    def acknowledge(self, message: Message, call: Callable[[], object]) -> None:
         """Make the call that acknowledges a message in the client's thread, together with others."""
         lease = message.arrival.lease
         if self._settlements is not None and lease is not None:
@@ -588,7 +590,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         if self._queues is not None:
             self._await_results()
         self._flush()
-        self._post(self._owner.broker.starts.acknowledge_all)
+        self._post(self._owner.broker.starts.acknowledge_all, self._queues)
         sources = {self._queues, self._polled, *[consumer.source for consumer in self._consumers.values()]}
         for source in sources:
             if isinstance(source, Mailbox):

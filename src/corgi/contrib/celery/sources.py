@@ -12,6 +12,7 @@ import weakref
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import Any, NamedTuple, override
 
 from corgi import Corgi, CorgiError, Message, Received, Receiver, Subscription
@@ -202,7 +203,7 @@ class Queues(Source):
     async def _arrivals(self, leases: Sequence[Received[bytes]]) -> list[Arrival]:
         arrivals: list[Arrival] = []
         delayed = []
-        for lease in leases:
+        for lease in await self._without_lost(leases):
             try:
                 envelope = records.decode(await self._body(lease), lease.headers)
             except ValueError as error:
@@ -217,6 +218,18 @@ class Queues(Source):
             for at in [at for at, found in zip(delayed, revoked, strict=True) if found]:
                 arrivals[at] = arrivals[at]._replace(revoked=True)
         return arrivals
+
+    async def _without_lost(self, leases: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
+        """Acknowledge the tasks that only held their keys when their worker died. Their start marks fail them."""
+        again = [lease for lease in leases if lease.key is not None and (lease.suspect or lease.attempt > 1)]
+        if not again:
+            return leases
+        marked = await asyncio.gather(*map(self.broker.starts.is_marked, again))
+        lost = {id(lease): lease for lease in compress(again, marked)}
+        for lease in lost.values():
+            if lease.leased:
+                _ = lease.ack()
+        return [lease for lease in leases if id(lease) not in lost]
 
     async def _body(self, lease: Received[bytes]) -> bytes | None:
         if (reference := lease.header(bodies.HEADER)) is None:

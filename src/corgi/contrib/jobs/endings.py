@@ -295,13 +295,16 @@ async def _has_stopped(mq: Corgi, notice: Received[bytes]) -> bool:
 async def _is_lost(mq: Corgi, mark: Received[bytes], fate: Fate) -> bool:
     """Return whether nothing continues the task of a start mark. Otherwise settle the mark."""
     job_id = _text(mark, end_notices.JOB)
+    has_key = mark.header(end_notices.JOB_KEY) is not None  # the next worker acknowledges it without running it
     if await job_by_id(mq.jobs, job_id, GROUP) is None:
-        is_own = await acknowledged_by(mq.jobs, job_id, GROUP) in ("", _text(mark, end_notices.WORKER))
+        is_own = has_key or await acknowledged_by(mq.jobs, job_id, GROUP) in ("", _text(mark, end_notices.WORKER))
         if is_own and not await retries_of(
             mq.jobs, job_id.partition("/")[0], GROUP, _text(mark, "id"), mark.time - SEARCHED_BEFORE
         ):
             return True
-    elif fate is not Fate.UNFINISHED:  # its worker is back, or that session is about to end too
+    elif (
+        has_key or fate is not Fate.UNFINISHED
+    ):  # in the second case, its worker is back, or that session is about to end too
         _check_later(mark, is_ending=True)
         return False
     _ = mark.ack()  # it has sent its retry, or has died before its acknowledgement, so that the task is redelivered

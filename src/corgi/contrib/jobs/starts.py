@@ -9,6 +9,9 @@ A mark is an end notice with the reason "lost", which only its own worker can re
 If the worker's session ends before step 3, another worker receives the mark, fails the task and dead-letters it (see
 ``endings``). A worker that was only cut off then finds its mark gone, and drops that letter.
 
+A task with a key is acknowledged only when it ends, since that frees the key. If its worker dies, it is therefore
+delivered again. The next worker finds the mark, and acknowledges the task without running it. The mark waits for that.
+
 A task that ends within `GRACE_S` is just acknowledged. Everything but `Start.finish` runs in the client's thread.
 """
 
@@ -21,8 +24,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, TracePlace
-from corgi._internal import acknowledge_durably, is_first_delivery, job_by_id, worker_name
+from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, Settlement, TracePlace
+from corgi._internal import acknowledge_durably, is_first_delivery, job_by_id, jobs_of_task, worker_name
 from corgi.base.jobs import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S
 from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
@@ -41,38 +44,48 @@ PENDING_MAX = 1_000  # marks that are being stored; further tasks get none
 
 
 class Start:
-    """A task that is acknowledged before it ends.
+    """A task that its framework acknowledges before it ends.
 
     Attributes:
+        source: The owner of the receiver that has leased it.
         is_deferred: Whether it was still running when its acknowledgement was due.
         is_abandoned: Whether the worker has stopped it without an outcome.
+        awaits_mark: Whether its acknowledgement still waits for its mark to be stored.
+        stored: The outcome of its acknowledgement.
     """
 
-    __slots__ = ("_acknowledge", "ended", "is_abandoned", "is_deferred", "is_finished", "task")
+    __slots__ = (
+        "_acknowledge",
+        "awaits_mark",
+        "ended",
+        "is_abandoned",
+        "is_deferred",
+        "is_finished",
+        "source",
+        "stored",
+        "task",
+    )
 
-    def __init__(self, task: Received[bytes], acknowledge: Callable[[], None]) -> None:
+    def __init__(self, task: Received[bytes], source: object, acknowledge: Callable[[], Settlement]) -> None:
         self.task = task
+        self.source = source
         self.is_deferred = self.is_finished = self.is_abandoned = False
+        self.awaits_mark = True
+        self.stored: Settlement | None = None
         self.ended: asyncio.Event | None = None  # only if it gets a mark
         self._acknowledge = acknowledge
 
     def finish(self, *, abandoned: bool) -> bool:
-        """Note the task's end, in any thread. Return whether `conclude` must be called."""
+        """Note the task's end, in any thread. Return whether `Starts.conclude` must be called."""
         if self.is_finished:
             return False
         self.is_abandoned = abandoned
         self.is_finished = True  # before the next line, as `Starts.acknowledge` sets its flag before it reads this
         return self.is_deferred
 
-    def conclude(self) -> None:
-        if self.ended is not None:
-            self.ended.set()
-        if not self.is_abandoned:
-            self.acknowledge()
-
     def acknowledge(self) -> None:
         if not self.task.settled:
-            self._acknowledge()
+            self.stored = self._acknowledge()
 
     @property
     def has_outcome(self) -> bool:
@@ -93,7 +106,7 @@ class Starts:
         self._warned: set[str] = set()
 
     def acknowledge(self, start: Start) -> None:
-        """Acknowledge a task once it has ended or is marked."""
+        """Acknowledge a task once it has ended or, unless it has a key, is marked."""
         start.is_deferred = True
         if start.has_outcome:
             start.acknowledge()
@@ -101,15 +114,42 @@ class Starts:
             self._unacknowledged.add(start)
             asyncio.get_running_loop().call_later(GRACE_S, self._begin, start)
 
-    def acknowledge_all(self) -> None:
-        """Wait for no mark. A receiver that closes would otherwise return the running tasks to their queues."""
-        for start in tuple(self._unacknowledged):
+    def conclude(self, start: Start) -> None:
+        """Handle the end of a task whose acknowledgement was deferred."""
+        if start.ended is not None:
+            start.ended.set()
+        if not (start.is_abandoned and start.awaits_mark):
+            self._acknowledge(start)
+
+    async def is_marked(self, task: Received[bytes]) -> bool:
+        """Return whether a task that is delivered again has already started, so that its mark will fail it."""
+        task_id = (task.header("id") or b"").decode(errors="replace")
+
+        async def find(mq: Corgi) -> bool:
+            marks = await jobs_of_task(mq.jobs, await ensure_notices(mq, task.topic), GROUP, task_id)
+            wanted = (end_notices.JOB, job_id(task).encode()), (end_notices.REASON, end_notices.LOST.encode())
+            return any(all(header in mark.message.headers for header in wanted) for mark in marks)
+
+        try:
+            return bool(task_id) and await self._client.connection.persist(find, "find the start of a task")
+        except CorgiError as error:
+            self._warn(error)
+            return False
+
+    def acknowledge_all(self, source: object) -> None:
+        """Acknowledge the tasks of a receiver that closes, which would otherwise return them to their queues."""
+        for start in [start for start in self._unacknowledged if start.source is source]:
             self._begin(start)
             self._acknowledge(start)
 
     def _acknowledge(self, start: Start) -> None:
         self._unacknowledged.discard(start)
         start.acknowledge()
+
+    def _stop_waiting_for_mark(self, start: Start) -> None:
+        start.awaits_mark = False
+        if start.task.key is None or start.is_finished:
+            self._acknowledge(start)
 
     def _begin(self, start: Start) -> None:
         if start.ended is not None:
@@ -119,14 +159,14 @@ class Starts:
             self._acknowledge(start)
         elif self._pending >= PENDING_MAX:
             self._warn(CorgiError("overloaded", f"{PENDING_MAX} starts are waiting to be stored"))
-            self._acknowledge(start)
+            self._stop_waiting_for_mark(start)
         else:
             self._pending += 1
             _ = self._client.spawn(self._guard(start, start.ended), finish=True)
 
     async def _guard(self, start: Start, ended: asyncio.Event) -> None:
         task, connection = start.task, self._client.connection
-        impatient = asyncio.get_running_loop().call_later(MARKING_S, self._acknowledge, start)
+        impatient = asyncio.get_running_loop().call_later(MARKING_S, self._stop_waiting_for_mark, start)
         try:
             mq, reader, mark = await connection.persist(partial(self._store, task), "mark a task as started")
         except CorgiError as error:
@@ -135,10 +175,10 @@ class Starts:
         finally:
             self._pending -= 1
             impatient.cancel()
-            self._acknowledge(start)
+            self._stop_waiting_for_mark(start)
         if not start.is_finished:
             await ended.wait()
-        if start.has_outcome and await _clear(reader, mark) and mq is self._mq:
+        if start.has_outcome and await _is_settled(start) and await _clear(reader, mark) and mq is self._mq:
             self._idle[task.topic].append(reader)
             return
         try:
@@ -181,7 +221,23 @@ class Starts:
     def _warn(self, error: CorgiError) -> None:
         if error.message not in self._warned:
             self._warned.add(error.message)
-            logger.warning("if this worker dies, its running tasks will get no result: %s", error)
+            logger.warning(
+                "if this worker dies, its running tasks will get no result, and those with a key will run again: %s",
+                error,
+            )
+
+
+async def _is_settled(start: Start) -> bool:
+    """Wait until only the mark is left of a task that has ended. Return False if another worker has received it."""
+    if start.task.key is None:
+        return True
+    start.acknowledge()
+    try:
+        if start.stored is not None:
+            await start.stored
+    except CorgiError:
+        return False
+    return True
 
 
 async def _clear(reader: QueueReader[bytes], mark: Receipt) -> bool:
@@ -198,6 +254,8 @@ async def _clear(reader: QueueReader[bytes], mark: Receipt) -> bool:
 
 async def _withdraw(task: Received[bytes], mark: Receipt, mq: Corgi) -> None:
     """Cancel the mark of a task that has ended, and drop the dead letter that another worker has made of it."""
+    while task.key is not None and await job_by_id(mq.jobs, job_id(task), GROUP) is not None:  # noqa: ASYNC110
+        await asyncio.sleep(CHECK_S)  # its next worker must still find the mark
     mark_id = f"{mark.topic}/{mark.partition}@{mark.offset}"
     try:
         cancellation = await mq.jobs.cancel(mark_id, group=GROUP)
