@@ -569,6 +569,18 @@ async def test_quotas_limit_connections_and_bytes(broker: Broker, admin: corgi.C
     assert asyncio.get_running_loop().time() - began >= 0.35  # the first was 40,000 bytes over the burst
 
 
+async def test_bulk_publish_outlasts_its_timeout_under_a_quota(broker: Broker, admin: corgi.Corgi) -> None:
+    await admin.topics.create("t", partitions=2)
+    await admin.users.add("app", password="pw", publish="t", bytes_per_s=100_000)
+
+    def publish() -> int:
+        options: dict[str, Any] = {"publish_timeout": "3s", "buffer_bytes": 450_000}
+        with corgi.connect_sync(broker.servers, user="app", password="pw", **options) as mq:
+            return len(mq.publish_many("t", [bytes(460_000), *[bytes(1_000)] * 50]))  # the first uses 3.6 s of quota
+
+    assert await asyncio.to_thread(publish) == 51
+
+
 @pytest.mark.parametrize("then", [b"", FRAME.pack(1_000_000, 2, 0, 44, 0, 0)], ids=["silent", "oversized"])
 async def test_limits_last_until_the_login(monkeypatch: pytest.MonkeyPatch, then: bytes) -> None:
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)

@@ -8,6 +8,7 @@ import pytest
 from app_support import app_of, until_state, working
 
 import corgi
+from corgi.base import levels
 from corgi.client.flows.replay import newer_results
 
 Old = make_dataclass("Offer", [("price", int)])
@@ -69,6 +70,18 @@ async def test_flow_is_dead_only_once_the_newer_code_is_withdrawn(virtual_cluste
         assert not (await job.status()).ended
     async with working(old):
         assert "`$.discount` is unknown, and no newer worker" in (await until_state(job, "dead")).error
+
+
+async def test_result_from_below_level_12_never_counts_as_newer(virtual_cluster, monkeypatch):
+    (first, book), (second, _) = release(virtual_cluster, New), release(virtual_cluster, Old)
+    with monkeypatch.context() as patch:
+        patch.setattr(levels, "RESULT_TYPES", levels.NEWEST + 1)
+        async with working(first):
+            job = await book.submit()
+            await asyncio.sleep(2)
+    async with working(second):
+        await job.send("approval", True)
+        assert await job.result() == 100
 
 
 async def test_sent_value_arrives_as_its_type(virtual_cluster):

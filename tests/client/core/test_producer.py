@@ -11,6 +11,7 @@ from corgi.base.ids import Offset
 from corgi.client.core.batch import EPOCH_MAX, Identity
 from corgi.client.core.options import ACKS, ClientOptions
 from corgi.wire.messages import Ping, ProduceReply
+from corgi.wire.user_messages import Throttled
 
 
 def numbered(count: int) -> list[bytes]:
@@ -664,3 +665,57 @@ def test_sequence_numbers_restart_before_they_overflow() -> None:
     cluster.serve()
     assert cluster.values() == [b"0", b"0", b"1", b"2"]
     assert queue.identity.epoch == 1
+
+
+def in_bulk(cluster: ModelCluster, values: list[bytes], partition: int = 0) -> list[tuple[Any, int]]:
+    with cluster.client.producer.bulk("t"):
+        handles = [cluster.publish(value, partition) for value in values]
+    cluster.settle()
+    return handles
+
+
+def quick_cluster(partitions: int = 2) -> ModelCluster:
+    cluster = ModelCluster(partitions, ClientOptions(publish_timeout_s=2, batch_bytes=1_024, request_bytes=1))
+    for partition in range(partitions):
+        cluster.publish(b"first", partition)
+    cluster.settle()
+    cluster.serve()
+    return cluster
+
+
+def test_bulk_publish_times_out_only_without_progress() -> None:
+    cluster = quick_cluster()
+    handles = in_bulk(cluster, [bytes(1_000)] * 12)
+    for _ in range(8):
+        cluster.pass_time(1)
+        request = cluster.produces.pop(0)
+        request.reply(cluster.apply(request))
+        cluster.settle()
+    assert [outcome_of(handle) for handle in handles[:8]] == list(range(1, 9))
+    assert not any(outcome.done for outcome, _ in handles[8:])
+    cluster.pass_time(2.5)
+    assert [outcome.error.code for outcome, _ in handles[8:]] == ["timeout"] * 4
+
+
+def test_quota_extends_only_the_time_of_a_bulk_publish() -> None:
+    cluster = quick_cluster()
+    plain, _ = cluster.publish(b"plain")
+    [bulk] = in_bulk(cluster, [b"bulk"])
+    for _ in range(10):
+        cluster.client.pushed(cluster.links[1], Throttled(500), memoryview(b""))
+        cluster.pass_time(0.5)
+    assert (plain.error.code, bulk[0].done) == ("timeout", False)
+    cluster.serve()
+    assert outcome_of(bulk) == 2
+
+
+def test_refused_partition_of_a_bulk_publish_times_out_despite_a_quota() -> None:
+    cluster = quick_cluster()
+    [(outcome, _)] = in_bulk(cluster, [b"bulk"])
+    for _ in range(10):
+        while cluster.produces:
+            cluster.refuse(cluster.produces.pop(), "topic-full")
+        cluster.client.pushed(cluster.links[1], Throttled(500), memoryview(b""))
+        cluster.pass_time(0.5)
+    assert outcome.done
+    assert outcome.error is not None

@@ -16,6 +16,7 @@ from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_headers import check_job_options
+from corgi.base.support.portions import Portions
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.messages.input_csv import CsvFormat
@@ -209,6 +210,7 @@ class _Publisher:
         self._acks = acks
         self._delay = delay
         self._open: deque[tuple[PendingReceipt | _PendingTimer, int]] = deque()  # with the number of its line
+        self._portions = Portions()  # of delayed lines
         self._more = asyncio.Event()  # lines were read, or there are no more
         self._ended = False
         self._progress_at = time.monotonic()
@@ -243,7 +245,8 @@ class _Publisher:
         """Publish until the input ends. Raises the first publish error, even while waiting for input."""
         reader = _Reader(chunks)
         try:
-            await self._publish_all(mq, reader)
+            with mq._shell.core.producer.bulk(self._topic):
+                await self._publish_all(mq, reader)
         except CorgiError, asyncio.CancelledError:
             with contextlib.suppress(TimeoutError, CorgiError):  # give in-flight messages a moment to be counted
                 async with asyncio.timeout(DRAIN_S):
@@ -304,6 +307,12 @@ class _Publisher:
             if len(self._open) >= (1 if self.once else PENDING_TIMERS_MAX):  # named timers could overtake
                 await self._open[0][0]
                 self._collect()
+            if self._portions.is_full:
+                while self._open:
+                    await self._open[0][0]
+                    self._collect()
+                self._portions.finish(time.monotonic())
+            self._portions.add(len(key or b"") + len(value), time.monotonic())
             options: dict[str, Any] = {"delay": self._delay, "acks": self._acks, **self._once_of(number)}
             storing = mq.publish(
                 self._topic, value, key=key, headers=self._headers, partition=self._partition, **options

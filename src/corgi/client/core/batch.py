@@ -12,6 +12,7 @@ a shorter timeout than the batch. It is withdrawn, and left out when the batch i
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Protocol, override
 
 from corgi.base.cluster.command import Buffer
@@ -71,6 +72,7 @@ class Outcome:
         "unobserved",
         "withdrawn",
     )
+    is_patient = False  # it belongs to a bulk publish, and times out only once its queue makes no progress
 
     def __init__(self, topic: str, partition: int) -> None:
         self.topic = topic
@@ -164,6 +166,7 @@ class OutgoingBatch(Outcome):
         "deadline",
         "encoded",
         "gone",
+        "is_patient",
         "live",
         "on_answer",
         "queue",
@@ -180,6 +183,7 @@ class OutgoingBatch(Outcome):
         self.builder = builder
         self.bytes = 0  # keys, values and per-record overhead
         self.deadline = deadline
+        self.is_patient = False
         self.sent_at = 0.0  # of its first attempt
         self.encoded: Buffer = b""
         self.sequence = -1
@@ -285,10 +289,12 @@ class PartitionQueue:
         "has_spooled",
         "identity",
         "in_flight",
+        "is_failing",
         "is_overloaded",
         "last_error",
         "next_sequence",
         "partition",
+        "patient_until",
         "refused",
         "renew",
         "retry_at",
@@ -296,6 +302,7 @@ class PartitionQueue:
         "sealed",
         "spooling",
         "stale",
+        "stored_at",
         "throttled_until",
         "ticket",
         "topic",
@@ -328,6 +335,9 @@ class PartitionQueue:
         self.refused = False  # a node rejected it, so back off first
         self.renew = acks == QUORUM  # needs a new identity, given to held batches once earlier ones are answered
         self.last_error: CorgiError | None = None
+        self.is_failing = False  # an attempt has failed since a batch was last stored
+        self.stored_at = -inf  # when that was
+        self.patient_until = -inf  # the earliest deadline of its patient batches
         self.spooling = False  # batches currently go to a node's spool (``spooling``)
         self.has_spooled = False  # batches have been spooled at some point
         self.doubtful = False  # a batch was permanently rejected, but an earlier attempt may have stored it
@@ -356,13 +366,14 @@ class PartitionQueue:
 class GroupQueue:
     """The partition queues of one Paxos group, and its in-flight produce requests."""
 
-    __slots__ = ("acks", "group", "ready", "refused_by", "requests", "sent_at")
+    __slots__ = ("acks", "group", "ready", "refused_by", "requests", "sent_at", "stored_at")
 
     def __init__(self, group: int, acks: int) -> None:
         self.group = group
         self.acks = acks
         self.requests = 0
-        self.sent_at = float("-inf")  # when the latest request was sent
+        self.sent_at = -inf  # when the latest request was sent
+        self.stored_at = -inf  # when a batch of one of its queues was last stored
         self.refused_by: set[NodeId] = set()  # nodes that could not serve the group since the last success
         self.ready: dict[PartitionQueue, None] = {}  # queues that may have data, longest waiting first
 

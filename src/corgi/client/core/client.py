@@ -45,6 +45,7 @@ from corgi.wire.messages import (
 )
 from corgi.wire.queue_messages import Taken, WorkEnded
 from corgi.wire.transaction_messages import CheckBack
+from corgi.wire.user_messages import Throttled
 
 
 class Client:
@@ -260,6 +261,8 @@ class Client:
                 self._on_leader_changed(message)
             elif isinstance(message, TopicsChanged):
                 self._on_topics_changed(link, message.names)
+            elif isinstance(message, Throttled):
+                self.producer.sender.throttled(link)
         except CorgiError:
             link.close()  # a malformed push: the rest of this connection cannot be trusted
 

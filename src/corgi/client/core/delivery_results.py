@@ -35,7 +35,7 @@ EARLY_MAX_S = 5.0  # how long before its deadline a batch may fail for lack of t
 class SenderCounters:
     """Totals since the client was created."""
 
-    __slots__ = ("batches", "bytes", "hedges", "lost", "refused", "requests", "resent", "stored")
+    __slots__ = ("batches", "bytes", "hedges", "lost", "refused", "requests", "resent", "stored", "throttled")
 
     def __init__(self) -> None:
         self.requests = 0
@@ -46,6 +46,7 @@ class SenderCounters:
         self.refused = 0
         self.hedges = 0
         self.stored = 0
+        self.throttled = 0  # reports of nodes that the user is over its quota
 
 
 class DeliveryResults:
@@ -81,6 +82,7 @@ class DeliveryResults:
         if self.full:
             self.full.pop(batch.queue, None)
         batch.queue.backoff.reset()
+        batch.queue.is_failing = False
         batch.queue.group.refused_by.clear()
         self._remove(batch)
         if not batch.done:
@@ -103,7 +105,7 @@ class DeliveryResults:
         for callback in callbacks or ():
             callback()
         error = error_from_number(number, message)
-        queue.last_error = error
+        queue.last_error, queue.is_failing = error, True
         if number in UNSURE:
             self._counters.lost += 1
             batch.unknown = True
@@ -255,7 +257,9 @@ class DeliveryResults:
         answered_at = now + min(ANSWER_FACTOR * queue.answer_times.usual_s, EARLY_MAX_S)
         unsent_due = answered_at if batches and batches[-1].deadline > answered_at else now
         for batch in batches:
-            if batch.done or batch.deadline > (now if batch.attempt else unsent_due):
+            if batch.is_patient:
+                batch.deadline = max(batch.deadline, queue.patient_until)
+            if batch.done or batch.deadline > (now if batch.attempt or batch.is_patient else unsent_due):
                 continue
             if self.expects_refusal(batch) and now < batch.deadline + LAST_ANSWER_S:
                 break

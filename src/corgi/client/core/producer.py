@@ -5,7 +5,8 @@ work is per batch. A record's handle is (outcome, index): its batch's outcome an
 """
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from corgi.base.batches.batch import HEADER_BYTES
@@ -77,6 +78,7 @@ class Producer:
         self._lanes: tuple[dict[str, Lane], dict[str, Lane], dict[str, Lane]] = ({}, {}, {})
         self._deferred: dict[str | None, dict[Deferred, None]] = {}  # in order, by the topic they wait for, if any
         self._space_waiters: list[tuple[Callable[[], None], str | None]] = []
+        self._bulk: dict[str, int] = {}  # the number of running bulk publishes, by topic
         self._refusal = CorgiError("closed")
         self._batch_bytes = min(options.batch_bytes, options.buffer_bytes)
         self._buffer_bytes = options.buffer_bytes
@@ -244,6 +246,21 @@ class Producer:
             outcomes.append(batch)
             places.append(batch.builder.count - 1)
         return outcomes, places
+
+    @contextmanager
+    def bulk(self, topic: str) -> Iterator[None]:
+        """Let the batches that are opened for a topic in this block time out only without progress."""
+        if topic not in self._bulk:
+            for lanes in self._lanes:
+                for queue in lanes[topic].queues if topic in lanes else ():
+                    if queue.filling is not None and not queue.filling.is_patient:
+                        self._seal(queue)
+        self._bulk[topic] = self._bulk.get(topic, 0) + 1
+        try:
+            yield
+        finally:
+            if count := self._bulk.pop(topic) - 1:
+                self._bulk[topic] = count
 
     # The direct path
 
@@ -500,7 +517,7 @@ class Producer:
         """Open the partition's next batch, sealing the current one if there is one."""
         self._seal(queue)
         batch = OutgoingBatch(queue, builder, self._clock.now() + self._options.publish_timeout_s)
-        batch.unobserved = self.unobserved
+        batch.unobserved, batch.is_patient = self.unobserved, queue.topic_name in self._bulk
         queue.filling = batch
         self.sender.offer(queue)
         self._wake()

@@ -18,6 +18,7 @@ How order is preserved and duplicates are avoided:
 8. The queues of a deleted topic are dropped once they are empty. If that topic returns, its new queues count from 0,
    so they get another producer id.
 9. An idle queue may be lent to another thread, and is recalled before it is used again (``tickets``).
+10. The batches of a bulk publish time out only once their queue has made no progress for the timeout.
 """
 
 from collections.abc import Callable
@@ -98,6 +99,7 @@ class Sender:
         self._scan_at = 0.0
         self._checked_at = 0.0
         self._probed_at: dict[NodeId, float] = {}
+        self._throttled_at: dict[NodeId, float] = {}
 
     # Producer calls
 
@@ -197,6 +199,11 @@ class Sender:
         self.identity = identity
         self.unblock()
 
+    def throttled(self, link: Link) -> None:
+        """Note that a node has paused its reading, because the user is over its quota."""
+        self.counters.throttled += 1
+        self._throttled_at |= {node: self._clock.now() for node, one in self._routing.links.items() if one is link}
+
     def forget_topic(self, topic: TopicId) -> None:
         """Have ``advance`` drop a topic's queues. Until the producer has heard of this too, it may still fill them."""
         self._deleted |= {queue: None for queue in self._queues.values() if queue.topic == topic}
@@ -231,6 +238,7 @@ class Sender:
         if self._results.active and now >= self._scan_at:
             self._scan_at = now + SCAN_S
             for queue in list(self._results.active):
+                self._note_progress(queue)
                 self._results.expire(queue, now)
             self._leave_hanging_spools(now)
             may_stall = [queue for queue in self._results.active if queue.spooling or not self._is_topic_full(queue)]
@@ -405,6 +413,7 @@ class Sender:
         if group.acks == ACKS["none"]:
             link.send_oneway(produce, payload)
             for batch in batches:
+                batch.queue.stored_at = group.stored_at = now
                 self._results.succeed(batch, UNKNOWN_OFFSET, -1)
                 self._results.resolve(batch.queue, now)
             return
@@ -440,6 +449,7 @@ class Sender:
             if number == 0:
                 if batch.sent_at >= batch.queue.answer_times.noted_at:
                     batch.queue.answer_times.note(batch.sent_at, now)
+                batch.queue.stored_at = batch.queue.group.stored_at = now
                 self._results.succeed(batch, base_offset, timestamp_ms)
             elif attempt == batch.attempt:
                 text = _own_message(answer, sending, batch) or message
@@ -473,6 +483,14 @@ class Sender:
         return ((error.kind.number, UNKNOWN_OFFSET, -1),) * len(sending.batches), error.message
 
     # Timers
+
+    def _note_progress(self, queue: PartitionQueue) -> None:
+        """Extend the time of the patient batches. Unless a queue fails, waiting for its turn or a quota is progress."""
+        progress_at = queue.stored_at
+        if not queue.is_failing:
+            throttled_at = self._throttled_at.get(self._routing.preferred(queue.group.group), -inf)
+            progress_at = max(progress_at, queue.group.stored_at, throttled_at)
+        queue.patient_until = max(queue.patient_until, progress_at + self._options.publish_timeout_s)
 
     def _hedge_late_requests(self, now: float) -> None:
         """Hedge requests to a node that has been silent for unusually long or is no longer the preferred node.

@@ -214,8 +214,8 @@ class Publisher:
         known = self._shell.loop.create_future()  # cancelling it does not withdraw the message
         outcome.wake(known)
         try:
-            if timeout_s:
-                await self._wait_at_most(known, outcome, index, timeout_s)
+            if timeout_s or outcome.is_patient:
+                await self._wait_at_most(known, outcome, index, timeout_s or self._shell.options.publish_timeout_s)
             else:
                 await known
         except asyncio.CancelledError as cancellation:
@@ -280,8 +280,8 @@ class Publisher:
     ) -> Outcomes:
         """Publish any number of messages and wait for all of their outcomes.
 
-        The call waits for buffer space as long as messages are being stored. If none is stored for `publish_timeout`,
-        the items that do not fit fail with `overloaded`.
+        A quota or a slow cluster only slows the call down. Items time out once their partition has made no progress for
+        `publish_timeout`, and those that do not fit into the client's buffer then fail with `overloaded`.
 
         Args:
             topic: The name of the topic.
@@ -305,10 +305,11 @@ class Publisher:
         if not self._producer.knows(topic_name(topic)):
             await self.topic_known(topic)
         try:
-            if isinstance(items, AsyncIterable):
-                await self._add_async_items(outcomes, topic, items, mode)
-            else:
-                await self._add_items(outcomes, topic, items, mode)
+            with self._producer.bulk(topic):
+                if isinstance(items, AsyncIterable):
+                    await self._add_async_items(outcomes, topic, items, mode)
+                else:
+                    await self._add_items(outcomes, topic, items, mode)
         except CorgiError as error:  # raised by ``items``, so it keeps its code
             error.in_doubt |= len(outcomes) > 0
             raise
@@ -546,17 +547,17 @@ class Publisher:
             raise CorgiError("overloaded", "the client's buffer stayed full") from None
 
     async def _wait_while_progressing(self, topic: str) -> bool:
-        """Wait for buffer space as long as messages are being stored. Return False if publishing has stalled."""
+        """Wait for buffer space while messages are stored or a quota delays them. Return False after a stall."""
         now, timeout_s = self._shell.loop.time, self._shell.options.publish_timeout_s
         counters = self._producer.sender.counters
         while self._producer.is_full_for(topic):
             if now() < self._stalled_until:
                 return False
-            stored = counters.stored
+            progress = counters.stored + counters.throttled
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await self._shell.until(partial(self._producer.when_space, topic=topic))
-            if counters.stored == stored:
+            if counters.stored + counters.throttled == progress:
                 self._stalled_until = now() + timeout_s
         return True
 

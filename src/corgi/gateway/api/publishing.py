@@ -17,6 +17,7 @@ from msgspec import Meta
 from corgi import Corgi, Receipt, Timer
 from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
+from corgi.base.support.portions import Portions
 from corgi.gateway.api.common import Client, Duration, PartitionNumber, TopicPath, bytes_of, seconds_of
 from corgi.gateway.api.request_headers import kept_headers, traced
 from corgi.gateway.bodies import SLASH, GatewayRequest, decode_json, plain_json, read_body
@@ -256,9 +257,22 @@ async def _publish_each(
 
     await mq.topic_known(topic)
     results: list[Published] = []
+    portions, clock = Portions(), asyncio.get_running_loop().time
     while len(results) < len(messages):
-        results += await asyncio.gather(*map(publish, _concurrent(messages, len(results), prefix)))
+        indexes, failed, now = [], len(errors), clock()
+        for index in _concurrent(messages, len(results), prefix):
+            indexes.append(index)
+            portions.add(_size_of(messages[index], values[index]), now)
+            if portions.is_full:
+                break
+        results += await asyncio.gather(*map(publish, indexes))
+        portions.finish(clock(), has_stored=len(errors) - failed < len(indexes))
     return results, errors
+
+
+def _size_of(message: NewMessage, value: bytes | None) -> int:
+    header_bytes = sum([len(text or "") for text in message.headers.values()]) if message.headers else 0
+    return len(value or b"") + len(message.key or "") + header_bytes
 
 
 def _concurrent(messages: list[NewMessage], first: int, prefix: str | None) -> Iterator[int]:
