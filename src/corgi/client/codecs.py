@@ -86,7 +86,7 @@ class Encoded:
     data: bytes
 
 
-def encode_sent(value: object, type_: Any = None) -> bytes:
+def encode_sent(value: Any, type_: Any = None) -> bytes:
     """Return the JSON of a value for a flow, which must arrive equal as this type or its own class. Raises "codec"."""
     if isinstance(value, Encoded):
         return value.data

@@ -109,7 +109,7 @@ def _places(info: types.Type, plain: Any) -> Iterator[tuple[Place, types.Type]]:
         return
     if isinstance(info, types.CollectionType | types.DictType | types.FrozenDictType):
         yield from zip(range(len(plain)) if is_array else list(plain), repeat(inner[0]))
-    elif type(plain) is list:
+    elif isinstance(plain, list):
         if tag is None or plain[:1] == [tag]:
             yield from zip(range(tag is not None, len(plain)), inner, strict=False)
     elif tag is None or plain.get(getattr(info, "tag_field", None), tag) == tag:

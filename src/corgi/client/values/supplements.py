@@ -4,7 +4,7 @@ It travels beside the encoding, so readers that do not know it are not affected.
 a program may copy the headers of one message to another.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from functools import lru_cache
 from typing import Any
@@ -184,7 +184,7 @@ def _omits_a_field(model: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _exclusions(model: Any) -> list[tuple[str, Callable[[Any], bool]]]:
+def _exclusions(model: Any) -> list[tuple[str, Any]]:
     """Return the fields that an encoding may lack, each with the test of its value."""
     tests = [(name, field.exclude, getattr(field, "exclude_if", None)) for name, field in model.model_fields.items()]
     return [(name, (lambda _: True) if always else test) for name, always, test in tests if always or test]

@@ -595,8 +595,8 @@ class CorgiForwarders:
     ) -> Outcomes:
         """Publish any number of messages and wait for all of their outcomes.
 
-        The call waits for buffer space as long as messages are being stored. If none is stored for `publish_timeout`,
-        the items that do not fit fail with `overloaded`.
+        A quota or a slow cluster only slows the call down. Items time out once their partition has made no progress for
+        `publish_timeout`, and those that do not fit into the client's buffer then fail with `overloaded`.
 
         Args:
             topic: The name of the topic.

@@ -54,12 +54,13 @@ class SubmittedJob[R]:
         """
         return self._thread.iterate(self._job.follow(timeout), 1, limits.whole_call(timeout))
 
-    def send(self, name: str, value: object, *, dedup_id: str | None = None) -> bool:
+    def send(self, name: str, value: object, *, type_: object = None, dedup_id: str | None = None) -> bool:
         """Send a value to the job's `wait_for` or `receive` with this name, before or while it waits.
 
         Args:
             name: The name of the wait, which returns the first value, or of the mailbox.
-            value: Anything that has a JSON form of at most 512 KiB.
+            value: Anything that has a JSON form of at most 512 KiB, and would arrive equal as its type.
+            type_: The type that the flow names, such as `dict[str, Decimal]`. By default, the value's class.
             dedup_id: The job ignores the value if one of its last 1,000 has had this name and ID.
 
         Returns:
@@ -69,7 +70,7 @@ class SubmittedJob[R]:
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
-        return self._thread.call(lambda: self._job.send(name, value, dedup_id=dedup_id))
+        return self._thread.call(lambda: self._job.send(name, value, type_=type_, dedup_id=dedup_id))
 
     def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
