@@ -13,6 +13,7 @@ from corgi.cli.messages import sub
 from corgi.client.consume.partitions import parking, streams
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.core.parked_keys import PARKED_MAX
+from corgi.client.core.routing import Routing
 from suites.known_issues import expect
 from waiting import eventually
 
@@ -512,3 +513,24 @@ async def test_backlog_after_a_death_shares_commits(mq, name, monkeypatch):
     async with worker(mq, note, name):
         await eventually(lambda: len(handled) == 200)
     expect(len(commits) < 100, True)
+
+
+async def test_exactly_once_repeats_nothing_in_a_cluster_without_pages(mq, name, virtual_cluster, monkeypatch):
+    """Until level 12: the partition waits for the keys that the metadata cannot hold."""
+    monkeypatch.setattr(Routing, "has_cursor_pages", False)
+    await mq.topics.create(name, partitions=1)
+    keys = [key for number in range(PARKED_MAX + 50) for key in (b"bad-%d" % number, b"good")] * 5
+    await mq.publish_many(name, [(key, b"") for key in keys])
+    handled = []
+
+    async def handle(message):
+        if is_down and message.key != b"good":
+            message.retry(after="1h")
+        else:
+            handled.append(message.offset)
+
+    for is_down in (True, False):
+        async with worker(mq, handle, name, semantics="exactly_once", backoff_max="1h" if is_down else "1s"):
+            await asyncio.sleep(20)
+            assert not stored_pages(virtual_cluster)
+    assert sorted(handled) == list(range(len(keys)))

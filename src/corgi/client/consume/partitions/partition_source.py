@@ -40,6 +40,7 @@ from corgi.client.transport.shell import Shell
 
 READY_LOW = 256  # a unit with fewer ready messages decodes another batch
 LOOKAHEAD = 4_000  # messages that are decoded beyond a batch, in search of further lanes
+MANY_KEYS = 1_000  # failing ones in a unit, from which it is parked less often
 RECHECK_ACKS = 32  # while too many messages are unsettled, look for free capacity after this many acknowledgements
 
 
@@ -330,7 +331,9 @@ class PartitionSource:
         return wait_s <= 0
 
     def _park_all(self, *, at_limit: bool) -> bool:
-        return park_failing_keys(self.member, self.member.units.values(), at_limit=at_limit)
+        """Parking costs time for each failing key, so a busy unit with many waits for its next commit."""
+        units = [one for one in self.member.units.values() if at_limit or not one.ready or len(one.failing) < MANY_KEYS]
+        return park_failing_keys(self.member, units, at_limit=at_limit)
 
     def _retry(self, message: UnitMessage, delay_s: float, *, is_failing: bool) -> None:
         """Start a message again after a delay, ahead of its lane. The key of one that ``is_failing`` may be parked."""
