@@ -27,6 +27,7 @@ HANDLES = {
     "BlockingFunctionJob", "FunctionJob", "BlockingSaga", "Saga", "CheckpointTable", "StepDatabase",
     "App", "AsyncFunction", "BlockingContext", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",
     "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover", "ListedJob", "NamedSelection",
+    "ReceiptOwner",
 }  # fmt: skip
 NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
 HOLD_A_LEASE = {"Delivered", "Received"}  # tested with the consumers
@@ -48,6 +49,7 @@ SAMPLES: dict[object, object] = {
     Exception: KeyError("cause"),
     Address: Address("host", 1),
     _internal.Reason: _internal.Reason.of("text", "traceback"),
+    _internal.CopyId: _internal.CopyId("id"),
     Callable: corgi.TokenFile("token"),
     corgi.ClientCredentials: corgi.ClientCredentials("https://login.example.com", "id", "secret", "scope", "audience"),
     corgi.Codec: corgi.Codec("text", str.encode, bytes.decode),

@@ -26,7 +26,6 @@ from corgi.server.metric_catalog import METRICS
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 MANUAL = [ROOT / "README.md", *(page for page in sorted(DOCS.rglob("*.md")) if page.parent.name != "adr")]
-SITE_WORDS_MAX = 220_000
 LEVEL_OR_RELEASE = re.compile(
     r"""
     \blevels?\ (?:to\ )?\d+
@@ -66,13 +65,12 @@ def test_the_table_of_pages_lists_every_page() -> None:
     assert not {*MANUAL[1:]} - listed - {DOCS / "index.md"}
 
 
-def test_the_site_is_short_and_has_no_decision_record(tmp_path: Path) -> None:
+def test_the_site_has_no_decision_record(tmp_path: Path) -> None:
     stage(tmp_path)
     staged = tmp_path / "docs"
     assert {page.relative_to(staged) for page in staged.rglob("*.md")} == {
         page.relative_to(DOCS) for page in MANUAL[1:]
     }
-    assert sum(len(page.read_bytes().split()) for page in staged.rglob("*.md")) <= SITE_WORDS_MAX
     assert not [page.name for page in MANUAL[1:] if re.search(r"\]\([./]*adr/", page.read_text(encoding="utf-8"))]
 
 

@@ -235,7 +235,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(187, "no-worker", True, "No worker is attached to the topic of a request, so the request was withdrawn.",
               "start a worker: mq.run(handler, TOPIC, group=...)"),
     ErrorKind(190, "retries-pending", True, "A run with until_idle has ended while failed messages wait for their next attempt.",
-              "fix the cause of their failures and run again; to wait for them, pass **corgi.RETRY_FOR_A_DAY"),
+              "fix the cause, and run again after their backoff; to wait for them, pass **corgi.RETRY_FOR_A_DAY"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

@@ -250,7 +250,7 @@ class Producer:
     @contextmanager
     def bulk(self, topic: str) -> Iterator[None]:
         """Let the batches that are opened for a topic in this block time out only without progress."""
-        if topic not in self._bulk:
+        if topic not in self._bulk and self._buffer_bytes != CLOSED:
             for lanes in self._lanes:
                 for queue in lanes[topic].queues if topic in lanes else ():
                     if queue.filling is not None and not queue.filling.is_patient:

@@ -400,7 +400,9 @@ async def test_idle_run_does_not_wait_out_an_earlier_backoff(mq, name):
     async with worker(mq, lambda _: 1 / 0, name, backoff="1h"):
         await asyncio.sleep(3)
     async with asyncio.timeout(60):  # virtual time
-        assert (await mq.run(lambda _: None, name, group="g", until_idle=True)).handled == 1
+        with pytest.raises(corgi.CorgiError, match="retries-pending"):
+            await mq.run(lambda _: None, name, group="g", until_idle=True)
+        assert (await mq.run(lambda _: None, name, group="g", until_idle=True, attempts=8)).handled == 1
 
 
 async def test_sub_with_a_count_uses_no_attempt_of_later_messages(mq, name, capsysbinary):
