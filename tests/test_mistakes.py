@@ -8,6 +8,8 @@ from tools.model_mistakes import model_mistakes
 
 from suites.selection import LONG_MODULE
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("mistake", [*all_mistakes(), *model_mistakes()], ids=str)
 def test_each_mistake_applies(mistake: Mistake) -> None:

@@ -11,6 +11,8 @@ from corgi.contrib.outbox import lanes, messages, relay
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import row_for
 
+pytestmark = pytest.mark.long
+
 
 class MemoryTable:
     """``rows`` are committed, and the IDs in ``open`` belong to transactions that have not ended."""
@@ -83,7 +85,6 @@ async def test_only_committed_transactions_send(mq, table):
     assert (await values(mq), table.rows, await mq.transactions()) == ([b"slow"], [], [])
 
 
-@pytest.mark.long
 @pytest.mark.virtual_cluster(nodes=3)
 async def test_several_relays_send_each_message_once_and_in_order(mq, table, virtual_cluster, monkeypatch):
     monkeypatch.setattr(relay, "PAGE_ROWS", 7)

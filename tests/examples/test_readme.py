@@ -19,6 +19,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAM, COMMANDS = re.findall(r"^```\w+\n(.*?)^```$", README.partition("## Run a job queue")[2], re.M | re.S)[:2]
 
 
+@pytest.mark.smoke("readme")
 def test_readme_example_runs_twice_and_keeps_its_traces(corgi_embedded: RunningBroker, tmp_path: Path) -> None:
     (tmp_path / "kitchen.py").write_text(PROGRAM, encoding="utf-8")
     work, submit = (shlex.split(line, comments=True) for line in COMMANDS.splitlines())

@@ -49,7 +49,6 @@ def commands_of(block: re.Match[str]) -> list[list[str]]:
     return commands
 
 
-@pytest.mark.smoke("tutorial")
 def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     command = tmp_path / "bin" / "corgi"

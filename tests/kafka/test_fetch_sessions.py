@@ -13,6 +13,9 @@ from corgi.broker.kafka.errors import Code
 from corgi.broker.kafka.primitives import Reader
 from corgi.wire.messages import DeleteTopic
 
+pytestmark = pytest.mark.long
+
+
 START = Position(0)
 
 

@@ -22,6 +22,9 @@ from corgi.broker.kafka.errors import Code
 from corgi.broker.service.group_settings import SETTINGS
 from corgi.wire.messages import DeleteTopic
 
+pytestmark = pytest.mark.long
+
+
 GROUP = 32
 
 

@@ -14,6 +14,9 @@ from corgi.client.admin.health import survey
 from corgi.wire.messages import DeleteTopic, Subscribe
 from one_node import START_MS
 
+pytestmark = pytest.mark.long
+
+
 PARTITIONS = 12
 KEYS = [b"key-%d" % number for number in range(60)]
 

@@ -12,6 +12,9 @@ from transactional_producer import node_at
 
 from corgi.base import levels
 
+pytestmark = pytest.mark.long
+
+
 FIND_COORDINATOR = 10
 OK, UNSTABLE = "NONE", "UNSTABLE_OFFSET_COMMIT"
 UNKNOWN_MEMBER, ILLEGAL_GENERATION, STALE_EPOCH = "UNKNOWN_MEMBER_ID", "ILLEGAL_GENERATION", "STALE_MEMBER_EPOCH"

@@ -17,6 +17,9 @@ from corgi.broker.transactions.record_format import TransactionState, decode, en
 from corgi.core.state.atomic.transaction_rules import EPOCH_MAX
 from one_node import START_MS
 
+pytestmark = pytest.mark.long
+
+
 TIMEOUT_MS = 1000
 API_VERSIONS = 18
 

@@ -18,6 +18,9 @@ from corgi.core.state.commands import encode_partition_open
 from corgi.core.state.machine import Machine
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 G = GroupId(0)
 TOPIC = FIRST_USER_TOPIC
 

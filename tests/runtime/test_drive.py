@@ -30,6 +30,9 @@ from corgi.server.runtime.node_timer import LATE_S
 from corgi.wire import messages as m
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
+
+
 SEGMENT = DiskOptions(segment_bytes=256 * KIB)
 
 

@@ -27,6 +27,9 @@ from corgi.server.kubernetes.volume import adopt_spool, discard_node
 from corgi.server.runtime.folder import ASKING, SPOOL, Folder
 from corgi.wire.tls.certificates import hosts_of, name_of, read_certificates
 
+pytestmark = pytest.mark.long
+
+
 SERVICE = "mq.prod.svc.cluster.local"
 CLUSTER = "c0" * 16
 PODS = Pods(SERVICE, 9)
@@ -435,7 +438,6 @@ def variables(secret: Path, external: str = "", **keys: str) -> dict[str, str]:
     return {f"CORGI_{key.upper()}": value for key, value in found.items()}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("keys", "cause"),
     [

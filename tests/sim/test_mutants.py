@@ -82,6 +82,14 @@ SLOW = {
     "recovery-hides-loss",
     "store-missing-is-lost",
     "store-move-in-one-pass",
+    "store-no-hold",
+    "store-upload-not-read-back",
+    "store-stale-trusted",
+    "store-clone-ignored",
+    "store-empty-trusted",
+    "balance-by-count",
+    "standby-keeps-early-progress",
+    "lapse-drops-settlements",
 }
 
 

@@ -10,7 +10,7 @@ from _pytest.mark.expression import Expression
 from suites.selection import may_select
 
 ROOT = Path(__file__).resolve().parents[2]
-CAPABILITIES = ["backup", "celery", "kafka client", "killed leader", "simulator", "tls", "tutorial"]
+CAPABILITIES = ["backup", "celery", "kafka client", "killed leader", "readme", "simulator", "tls"]
 SMOKE = re.compile(r'^@pytest\.mark\.smoke\("(.*)"\)$', re.MULTILINE)
 
 

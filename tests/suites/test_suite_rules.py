@@ -6,6 +6,9 @@ from typing import NamedTuple
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 TESTS = Path(__file__).resolve().parents[1]
 
 

@@ -18,6 +18,9 @@ from corgi.wire.filter_messages import SetFilter
 from corgi.wire.messages import AlterTopic, DeleteTopic
 from corgi.wire.node_messages import ConfigureCluster
 
+pytestmark = pytest.mark.long
+
+
 IDLE_MS = 5_000
 DAY_MS = 86_400_000
 

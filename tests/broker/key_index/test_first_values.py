@@ -18,6 +18,9 @@ from corgi.wire.messages import Produce
 from fake_connection import Connection
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 DUPLICATE = errors.BY_CODE["duplicate"].number
 INVALID = errors.BY_CODE["invalid-argument"].number
 

@@ -9,6 +9,8 @@ import corgi
 from corgi.base.topics.topic_kinds import KINDS, TopicKind
 from corgi.cli.messages import topic as command
 
+pytestmark = pytest.mark.long
+
 
 def test_every_surface_offers_the_same_kinds():
     annotation = inspect.get_annotations(command.create, eval_str=True)["kind"]

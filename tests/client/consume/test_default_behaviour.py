@@ -8,6 +8,8 @@ import pytest
 import corgi
 from waiting import PATIENCE_S, eventually, eventually_sync
 
+pytestmark = pytest.mark.long
+
 
 async def run_until(mq, handler, topic, condition, *, timeout_s=PATIENCE_S, **options):
     stop = asyncio.Event()
@@ -122,7 +124,6 @@ async def yields(_):
     yield corgi.Message(topic="out", value=b"x")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("handler", [returns_a_message, waits_and_returns_a_list, returns_a_pair, yields])
 @pytest.mark.parametrize(("kind", "run"), [("stream", "run"), ("jobs", "run"), ("jobs", "run_batches")])
 async def test_returned_results_end_a_run_that_would_drop_them(mq, name, handler, kind, run):
@@ -174,7 +175,6 @@ async def test_exception_counts_the_messages_that_an_outage_keeps_back(mq, name,
     assert "2 published messages that may not be stored" in caplog.text
 
 
-@pytest.mark.long
 async def test_blocking_handler_keeps_its_partitions(real_mq, name):
     await real_mq.topics.create(name, partitions=1)
     await real_mq.publish_many(name, [b"a", b"b"])

@@ -13,6 +13,8 @@ from corgi.client.transport.requests import ask, ask_for
 from corgi.core.state.delays import dedup, schedules
 from corgi.wire.delay_messages import CancelTimerReply
 
+pytestmark = pytest.mark.long
+
 
 async def code_of(call):
     with pytest.raises(corgi.CorgiError) as error:

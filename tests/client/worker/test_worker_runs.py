@@ -15,6 +15,8 @@ from corgi.client.worker.messages import MEMORY
 from corgi.client.worker.runs import Runs
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def supervise(monkeypatch, caplog):
