@@ -51,6 +51,25 @@ class Counted:
 
 
 @attrs.define
+class Answer:
+    """Each converter would change its own result once, and then no more."""
+
+    agrees: bool = attrs.field(default="no", converter=lambda text: text == "yes")
+    euros: int = attrs.field(default=0, converter=lambda cents: cents // 100)
+    user: int | None = attrs.field(default=None, converter=lambda user: user["id"] if isinstance(user, dict) else None)
+
+
+@pydantic.dataclasses.dataclass
+class Address:
+    country: Annotated[str, BeforeValidator(lambda code: {"DE": "Germany"}.get(code, "unknown"))]
+
+
+@attrs.define
+class Untyped:
+    rate = attrs.field(converter=Decimal)
+
+
+@attrs.define
 class Tree[T]:
     item: T
     children: tuple[Tree[T], ...] = attrs.field(factory=list, converter=tuple)
@@ -92,6 +111,7 @@ def decoded(annotation, text):
         (Invoice, '{"cents": 3, "email": "A@B"}', Invoice(3, email="a@b")),
         (Invoice, '{"cents": 3, "rate": 0.12345678901234567890123}', Invoice(3, "0.12345678901234567890123")),
         (Parsed, '{"body": {"a": 1}}', Parsed('{"a": 1}')),
+        (Untyped, '{"rate": "2"}', Untyped(2)),
         (Split, '{"tags": ["a", "b"]}', Split("a,b")),
         (frozenset[Invoice], '[{"cents": 3}]', frozenset([Invoice(3)])),
         (dict[int, Pair], '{"7": [1, {"cents": 3}]}', {7: Pair(1, Invoice(3))}),
@@ -114,7 +134,13 @@ def counted():
 
 
 @pytest.mark.parametrize("module", [msgspec.json, msgspec.msgpack])
-@pytest.mark.parametrize("value", [Order(3, data=b"\xff"), Parsed('{"a": 1}', 3), Split("a,b"), counted()])
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(Order(3, data=b"\xff"), Parsed('{"a": 1}', 3), Split("a,b"), counted()),
+        *(Answer(agrees="yes"), Answer(euros=500), Answer(user={"id": 7}), Address("DE")),
+    ],
+)
 def test_stored_fields_are_not_converted_again(value, module):
     codec, stored = codec_for(type(value), "json" if module is msgspec.json else "msgpack"), module.encode(value)
     assert (codec.encode(value), codec.decode(stored)) == (stored, value)

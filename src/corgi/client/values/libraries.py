@@ -2,16 +2,20 @@
 
 import dataclasses
 import importlib
+import re
 from abc import ABC, abstractmethod
 from functools import cached_property
 from types import get_original_bases
 from typing import Annotated, Any, TypedDict, TypeVar, get_args, get_origin, get_type_hints, override
+
+import msgspec
 
 from corgi.client.values.comparison import compare
 from corgi.client.values.defaults import validates_default
 from corgi.client.values.parts import RefusalError, adapter_of, field_names, is_pydantic_dataclass
 
 Fields = dict[str, Any]
+_SPACES_AND_QUOTES = re.compile(r'\s|\\[nrt]|"')  # in JSON
 
 
 def library_class(annotation: Any) -> LibraryClass | None:
@@ -53,10 +57,14 @@ class LibraryClass(ABC):
         return True
 
     def _only_normalises(self, record: Any, given: Fields) -> bool:
-        """Return whether the constructor has changed only its arguments, and leaves its own results alone."""
+        """Return whether the constructor has changed only the form of its arguments, and leaves its results alone.
+
+        The latter is not enough: ``text == "yes"`` turns a stored True into False, and then leaves that alone.
+        """
         results = {name: getattr(record, name, None) for name in given}
         others = {name: part for name, part in given.items() if name not in self._arguments}
-        return self._keeps(record, others) and self._keeps(self._constructed(results), results)
+        is_same = all(_content(part) == _content(results[name]) for name, part in given.items())
+        return is_same and self._keeps(record, others) and self._keeps(self._constructed(results), results)
 
     @property
     @abstractmethod
@@ -155,6 +163,11 @@ class _AttrsClass(LibraryClass):
         if isinstance(converter := field.converter, self._attr.Converter):
             return converter.converter(default, *[record] * converter.takes_self, *[field] * converter.takes_field)
         return default if converter is None else converter(default)
+
+
+def _content(part: object) -> str:
+    """Return a part as text, without its type, its case and its white space."""
+    return _SPACES_AND_QUOTES.sub("", msgspec.json.encode(part, enc_hook=repr).decode()).casefold()
 
 
 def _is_default(part: object, field: Any) -> bool:
