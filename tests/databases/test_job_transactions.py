@@ -433,3 +433,25 @@ async def test_session_reports_only_real_commits(shop):
 
     await shop.outcome(await reserve.submit())
     assert seen == [shop.seats] == [["b", "b audited"]]
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE), case("sqlite+aiosqlite")])
+async def test_transaction_commits_only_with_its_messages(shop, servers, name):
+    runs = []
+
+    def announce(connection, client=None) -> str:
+        runs.append(None)
+        (client or mq).publish_nowait("missing" if len(runs) == 1 else name, b"booked")
+        return book(connection, f"run {len(runs)}")
+
+    async def announce_async(connection) -> str:
+        return await connection.run_sync(announce, await shop.app.client())
+
+    @shop.app.job(**AT_ONCE)
+    async def order(job: corgi.Context) -> None:
+        await job.transaction("book", shop.engine, announce_async if shop.is_async else announce)
+
+    with corgi.connect_sync(servers) as mq:
+        mq.topics.create(name)
+        await shop.outcome(await order.submit())
+        assert (shop.seats, [one.value for one in mq.replay(name)]) == (["run 2"], [b"booked"])

@@ -362,10 +362,13 @@ class Corgi(ConsumerApi, TransactionApi):
         finally:
             await self._shell.close()
         if handled is not None:
-            if error := self._ledger.take_error():
-                handled.add_note(str(error))
-        elif error := self._ledger.of(current_owner()).take_error() or self._ledger.take_error():
+            await self._note_failures(handled)
+        elif error := await self._ledger.of(current_owner()).take_error() or await self._ledger.take_error():
             raise error
+
+    async def _note_failures(self, handled: BaseException) -> None:
+        if error := await self._ledger.take_error():
+            handled.add_note(str(error))
 
     async def __aenter__(self) -> Self:
         return self
@@ -381,6 +384,7 @@ class Corgi(ConsumerApi, TransactionApi):
             await self._shell.flush_after(error)
         finally:
             await self._shell.close()
+        await self._note_failures(error)
 
 
 CLIENT_NAME_MAX = 100

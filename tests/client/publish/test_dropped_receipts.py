@@ -1,6 +1,7 @@
 """The failure of a message whose receipt nobody holds fails its attempt, its step, ``flush`` or ``close``."""
 
 import asyncio
+import gc
 import sqlite3
 from contextlib import closing
 
@@ -22,6 +23,22 @@ async def values_in(mq, topic):
 async def with_input(mq, kind="events", count=1):
     await mq.topics.create("in", kind=kind, partitions=1)
     await mq.publish_many("in", [(str(number), str(number)) for number in range(count)])
+
+
+@pytest.fixture
+def no_collections():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def drop_in_a_cycle(mq, topic):
+    """An exception in a variable refers to its own frame, as does a nested function that calls itself."""
+    _receipt = mq.publish_nowait(topic, b"")
+    try:
+        raise KeyError
+    except KeyError as error:
+        _problem = error
 
 
 async def test_flush_raises_each_failure_once(mq):
@@ -86,6 +103,52 @@ async def test_close_replaces_no_exception(mq):
     assert "1 message of publish_nowait failed" in raised.value.__notes__[0]
 
 
+async def test_block_that_raises_gets_a_note(mq):
+    async def program():
+        async with mq:
+            mq.publish_nowait("missing", b"")
+            await asyncio.sleep(60)
+            raise KeyError
+
+    with pytest.raises(KeyError) as raised:
+        await program()
+    assert "1 message of publish_nowait failed" in raised.value.__notes__[0]
+
+
+@pytest.mark.usefixtures("no_collections")
+async def test_garbage_holds_no_receipt_of_a_client(mq):
+    for end in (mq.flush, mq.flush, mq.close):
+        drop_in_a_cycle(mq, "missing")
+        with pytest.raises(corgi.CorgiError, match="1 message of"):
+            await end()
+
+
+async def test_held_failure_costs_one_collection(mq, monkeypatch):
+    collections = []
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(None))
+    held = mq.publish_nowait("missing", b"")
+    for _ in range(3):
+        await asyncio.gather(mq.flush(), mq.flush())
+    assert len(collections) == 1
+    with pytest.raises(corgi.CorgiError, match="unknown-topic"):
+        await held
+
+
+@pytest.mark.usefixtures("no_collections")
+async def test_garbage_holds_no_receipt_of_an_attempt(mq, monkeypatch):
+    async def handle(message):
+        drop_in_a_cycle(mq, "missing" if int(message.value) % 2 else "out")
+
+    collections, collect = [], gc.collect
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(collect()))
+    await with_input(mq, count=40)
+    await mq.topics.create("out")
+    totals = await mq.run(handle, "in", **ONCE)
+    assert (totals.handled, totals.dead) == (20, 20)
+    assert len(collections) < 10
+    await mq.flush()
+
+
 @pytest.mark.parametrize("kind", ["stream", "events"])
 @pytest.mark.parametrize("way", ["plain", "acknowledged", "returned", "in a task", "exactly once", "batch"])
 async def test_attempt_fails_with_its_dropped_receipt(mq, kind, way):
@@ -127,13 +190,14 @@ async def test_attempt_does_not_wait_for_a_held_receipt(mq):
     held = []
 
     async def handle(_):
+        assert not any(receipt.done for receipt in held)
         held.append(mq.publish_nowait("missing", b""))
 
-    await with_input(mq)
-    assert (await mq.run(handle, "in", **ONCE)).handled == 1
+    await with_input(mq, count=3)
+    assert (await mq.run(handle, "in", concurrency=1, **ONCE)).handled == 3
     await mq.flush()
     held.clear()
-    with pytest.raises(corgi.CorgiError, match="1 message of"):
+    with pytest.raises(corgi.CorgiError, match="3 messages of"):
         await mq.flush()
 
 
@@ -178,6 +242,22 @@ async def test_step_is_stored_only_with_its_messages(mq, virtual_cluster):
     await pay.submit()
     await app.run(until_idle=True)
     assert (len(runs), await values_in(mq, "out")) == (2, [b"paid"])
+
+
+async def test_flow_continues_as_new_only_with_its_messages(mq, virtual_cluster):
+    app, runs = corgi.App("shop", connection=corgi.connect(virtual_cluster.servers)), []
+
+    @app.job(continues=True)
+    async def bill(month: int, job: corgi.Context) -> None:
+        runs.append(month)
+        mq.publish_nowait("missing" if len(runs) == 1 else "out", str(month))
+        if month == 1:
+            await job.continue_as_new(2)
+
+    await mq.topics.create("out", partitions=1)
+    await bill.submit(1)
+    await app.run(until_idle=True)
+    assert (runs, await values_in(mq, "out")) == ([1, 1, 2], [b"1", b"2"])
 
 
 def test_synchronous_flush_and_close_raise(servers):

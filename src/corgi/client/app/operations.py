@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypedDict
 
 from corgi.client.arguments import Duration, Headers
-from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work
+from corgi.client.flows.replay.step_work import Hooks, InThread, in_step, run_work, with_outputs
 from corgi.client.flows.replay.unawaited import refuse_dropped
 from corgi.client.messages import Message
 lazy from corgi.base.jobs.flows import Entry
@@ -105,6 +105,7 @@ class Operations(NamedTuple):
     ) -> Any:
         type_, options = _step_arguments(name, work, given)
         database, bound = checkpoints.prepared(name, source, work, partial(self._unchanged, name, arguments), options)
+        bound = with_outputs(bound, is_async=database.is_async)
         as_step = partial(self._run, name, in_thread=in_thread)
         if (flow := self.flow(name)) is None or (attempt := self.attempt) is None:
             return await as_step(partial(database.run, bound, checkpoints.Guard()))

@@ -330,7 +330,7 @@ class Publisher:
                 reading the error. Each failure is raised once. In a handler, only its own messages count.
         """
         await self._await_outcomes()
-        if (error := self._ledger.of(current_owner()).take_error()) is not None:
+        if (error := await self._ledger.of(current_owner()).take_error()) is not None:
             raise error
 
     async def ready(self) -> None:

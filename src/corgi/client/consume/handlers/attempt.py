@@ -9,7 +9,7 @@ That keeps the next message of the key waiting until then, and makes the calls s
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 from corgi.base.errors import CorgiError
@@ -19,7 +19,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.shutdown import Shutdown
 from corgi.client.consume.handlers.threads import HandlerThreads
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
-from corgi.client.publish.dropped_receipts import ReceiptOwner
+from corgi.client.publish.dropped_receipts import Habit, ReceiptOwner
 
 type Messages = Sequence[Delivered[Any]]
 
@@ -37,6 +37,7 @@ class Terms:
     delay_max_s: float
     at_most_once: bool
     report: Callable[[Delivered[Any], object], None] | None
+    habit: Habit = field(default_factory=Habit)
 
 
 class Attempt(ReceiptOwner):
@@ -105,7 +106,7 @@ class Attempt(ReceiptOwner):
         """
         if any(copy.verdict is ACKNOWLEDGED or (copy.verdict is None and error is None) for copy in copies):
             try:
-                await self.await_dropped()
+                await self.await_dropped(self.terms.habit)
             except (CorgiError, asyncio.CancelledError) as failure:
                 for copy in copies:
                     copy.verdict = None if copy.verdict is ACKNOWLEDGED else copy.verdict

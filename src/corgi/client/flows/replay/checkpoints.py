@@ -8,7 +8,7 @@
 5. It deletes the row. A child's value stays, for the child that may replace it.
 
 An attempt that pauses after step 2 cannot repeat the work: by then its row has an outcome or is gone. One that inserts
-a new row after step 5 finds the outcome in step 2. No transaction is open while an attempt waits for the cluster.
+a new row after step 5 finds the outcome in step 2. No transaction is open while an attempt waits for its journal.
 """
 
 import asyncio

@@ -9,7 +9,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
-from corgi.client.publish.dropped_receipts import ReceiptOwner, receipt_owner
+from corgi.client.publish.dropped_receipts import ReceiptOwner, current_owner, receipt_owner
 lazy from corgi.client.consume.handlers.threads import future_safe
 lazy from corgi.client.flows.replay.transactions import django_committed, sqlalchemy_committed
 lazy from corgi.client.hosts.contexts import with_locale
@@ -67,6 +67,24 @@ async def run_work(name: str, work: partial[Any], hooks: Hooks, context: object,
         owner.has_ended = True
         receipt_owner.reset(owned)
         in_step.reset(marked)
+
+
+def with_outputs(work: Callable[[Any], Any], *, is_async: bool) -> Callable[[Any], Any]:
+    """Make the work of a transaction wait for its step's dropped receipts, since it commits before the step ends."""
+
+    def plain(connection: object) -> Any:
+        returned = work(connection)
+        if (owner := current_owner()) is not None:
+            owner.wait_for_dropped()
+        return returned
+
+    async def asynchronous(connection: object) -> Any:
+        returned = await work(connection)
+        if (owner := current_owner()) is not None:
+            await owner.await_dropped()
+        return returned
+
+    return asynchronous if is_async else plain
 
 
 async def _run_plain(name: str, work: partial[Any], hooks: Hooks, context: object, in_thread: InThread) -> Any:

@@ -112,6 +112,7 @@ class Steps:
         try:
             returned = await self._outcome(function)
             if (flow := self._flow) is not None and isinstance(flow.interruption, Continuing):
+                await self._attempt.await_dropped()  # no replay would publish this life's messages again
                 await begin_next_life(flow, flow.interruption.job)
         finally:
             self._has_ended = True
