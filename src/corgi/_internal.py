@@ -6,7 +6,7 @@ from corgi.client.admin.error_patterns import error_pattern
 from corgi.client.admin.job_fates import Fate, acknowledged_by, fates_of, is_replaced, was_run_now, worker_name
 from corgi.client.admin.job_lookup import JobQueue, Matches, is_stored_id, job_in_any_state, matches_in, search_jobs
 from corgi.client.admin.job_records import parse_job_id
-from corgi.client.admin.job_search import was_sent
+from corgi.client.admin.job_search import marked_jobs, was_sent
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.named_letters import NamedSelection
@@ -36,7 +36,7 @@ from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.partitions.start_offsets import retrieve_exception
 from corgi.client.consume.queue_reader import acknowledge_durably, is_first_delivery
-from corgi.client.consume.received import dead_letter_other, finish_running, keep_running, record_ending
+from corgi.client.consume.received import dead_letter_other, finish_running, keep_running, record_ending, tenure_of
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
@@ -177,6 +177,7 @@ __all__ = [
     "keep_running",
     "limits",
     "located_id",
+    "marked_jobs",
     "matches_in",
     "may_connect_again",
     "milliseconds",
@@ -215,6 +216,7 @@ __all__ = [
     "start_task",
     "submit_outbox_job",
     "submitted_id",
+    "tenure_of",
     "topic_name",
     "unlocated",
     "was_run_now",

@@ -88,6 +88,27 @@ def test_task_of_a_killed_worker_fails_and_can_be_retried(shop: Shop, pool: str,
         eventually_sync(lambda: shop.starts() == ["first", "first", "last"])
 
 
+def test_task_with_a_key_does_not_run_again_under_a_new_leader(shop: Shop) -> None:
+    result = shop.task("first").apply_async(headers={"corgi_key": "tenant"})
+    with worker(shop.app, "solo", 1) as process:
+        shop.await_mark()
+        with shop.node.down():
+            process.kill()
+    shop.release()
+    with worker(shop.app, "solo", 1):
+        eventually_sync(lambda: shop.letters() or len(shop.starts()) > 1)
+    assert shop.starts() == ["first"]
+    assert result.state == "FAILURE"
+
+
+def test_task_with_a_key_is_acknowledged_if_its_mark_is_refused(shop: Shop) -> None:
+    shop.task("first").apply_async(headers={"corgi_key": "tenant", "padding": os.urandom(4096).hex()})
+    shop.mq.topics.alter(MARKS, max_batch_bytes=2048)
+    with worker(shop.app, "solo", 1):
+        shop.await_acknowledgement()
+        assert eventually_sync(shop.starts) == ["first"]
+
+
 def test_running_task_holds_its_key_through_a_warm_shutdown(shop: Shop) -> None:
     for name in "ab":
         shop.task(name, "note_quietly").apply_async(headers={"corgi_key": "tenant"})

@@ -1,12 +1,13 @@
 """Finding jobs by the headers that task frameworks give them. The nodes search, so no backlog is downloaded."""
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from datetime import UTC, datetime
 from typing import Any
 
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
+from corgi.base.jobs import end_notices
 from corgi.base.jobs.job_headers import TASK_NAME
 from corgi.base.jobs.origin_headers import SEND_ID
 from corgi.client.messages import Message
@@ -63,12 +64,25 @@ async def ids_with_header(shell: Shell, topic: str, name: str, text: str, since:
 
     timers = await traces.timers(topic, header=(name, value), since=since)
     ids = ids_of([trace for trace in timers if trace.events[-1].kind == "scheduled"])
+    async for found in _pages_with_header(traces, topic, (name, value), since):
+        ids += ids_of(found)
+    return ids
+
+
+async def marked_jobs(topics: Topics, notices: str) -> set[str]:
+    """Return the IDs of the jobs whose start marks are stored in this topic, settled or not."""
+    pages = _pages_with_header(Traces(topics._shell), notices, (end_notices.REASON, end_notices.LOST.encode()), EVER)
+    ids = {trace.message.header(end_notices.JOB) async for found in pages for trace in found}
+    return {id_.decode(errors="replace") for id_ in ids if id_}
+
+
+async def _pages_with_header(
+    traces: Traces, topic: str, header: tuple[str, bytes], since: datetime
+) -> AsyncIterator[Iterable[MessageTrace]]:
     after = None
     while True:
-        page = await traces.page(
-            topic, key=None, header=(name, value), since=since, until=None, after=after, limit=FOUND_MAX
-        )
-        ids += ids_of(page.items)
+        page = await traces.page(topic, key=None, header=header, since=since, until=None, after=after, limit=FOUND_MAX)
+        yield page.items
         after = page.next
         if after is None:
-            return ids
+            return

@@ -271,3 +271,10 @@ def record_ending(message: Received[Any], outcome: int, text: str) -> Settlement
 def finish_running(message: Received[Any]) -> None:
     """Reverse `keep_running`, if that was called. Any thread may call this."""
     message._held().finish()
+
+
+def tenure_of(message: Received[Any]) -> tuple[int, tuple[str, int]]:
+    """Return the Paxos group of a message, and a value that changes with that group's leader."""
+    lease = message._held()
+    work = lease.message.held.work
+    return work.spec.home, (lease.pump.shell.core.routing.history, work.term)

@@ -221,10 +221,11 @@ class Queues(Source):
 
     async def _without_lost(self, leases: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
         """Acknowledge the tasks that only held their keys when their worker died. Their start marks fail them."""
-        again = [lease for lease in leases if lease.key is not None and (lease.suspect or lease.attempt > 1)]
+        starts = self.broker.starts
+        again = [lease for lease in leases if lease.key is not None and await starts.may_have_started(lease)]
         if not again:
             return leases
-        marked = await asyncio.gather(*map(self.broker.starts.is_marked, again))
+        marked = await asyncio.gather(*map(starts.is_marked, again))
         lost = {id(lease): lease for lease in compress(again, marked)}
         for lease in lost.values():
             if lease.leased:

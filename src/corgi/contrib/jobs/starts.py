@@ -11,6 +11,10 @@ If the worker's session ends before step 3, another worker receives the mark, fa
 
 A task with a key is acknowledged only when it ends, since that frees the key. If its worker dies, it is therefore
 delivered again. The next worker finds the mark, and acknowledges the task without running it. The mark waits for that.
+If the mark cannot be stored, the task is acknowledged at once, because it must not run again.
+
+A leader flags the tasks of a dead worker as suspects. A new leader does not know those of a worker that has died
+before it attached, but delivers nothing until that session has ended. So a worker lists the marks once for each leader.
 
 A task that ends within `GRACE_S` is just acknowledged. Everything but `Start.finish` runs in the client's thread.
 """
@@ -25,11 +29,19 @@ from contextlib import suppress
 from functools import partial
 
 from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, Settlement, TracePlace
-from corgi._internal import acknowledge_durably, is_first_delivery, job_by_id, jobs_of_task, worker_name
+from corgi._internal import (
+    acknowledge_durably,
+    is_first_delivery,
+    job_by_id,
+    jobs_of_task,
+    marked_jobs,
+    tenure_of,
+    worker_name,
+)
 from corgi.base.jobs import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S
 from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
-from corgi.contrib.jobs.lifecycle import job_id
+from corgi.contrib.jobs.lifecycle import finish_running, job_id, keep_running
 from corgi.contrib.jobs.names import GROUP
 from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.process_client import ProcessClient
@@ -104,6 +116,7 @@ class Starts:
         self._topics: dict[str, str] = {}  # of the notices, by queue
         self._idle: defaultdict[str, list[QueueReader[bytes]]] = defaultdict(list)  # by queue
         self._warned: set[str] = set()
+        self._inherited: dict[tuple[str, int], tuple[object, set[str]]] = {}  # by queue and Paxos group
 
     def acknowledge(self, start: Start) -> None:
         """Acknowledge a task once it has ended or, unless it has a key, is marked."""
@@ -116,10 +129,32 @@ class Starts:
 
     def conclude(self, start: Start) -> None:
         """Handle the end of a task whose acknowledgement was deferred."""
+        finish_running(start.task)  # again, since `_stop_waiting_for_mark` may have overtaken its thread
         if start.ended is not None:
             start.ended.set()
         if not (start.is_abandoned and start.awaits_mark):
             self._acknowledge(start)
+
+    async def may_have_started(self, task: Received[bytes]) -> bool:
+        """Return whether an earlier delivery of a task with a key may have left a mark."""
+        if task.suspect or task.attempt > 1:
+            return True
+        home, tenure = tenure_of(task)
+        listed_for, marked = self._inherited.get((task.topic, home), (None, set()))
+        if listed_for != tenure:
+            marked = await self._marked_in(task.topic)
+            self._inherited[task.topic, home] = tenure, marked
+        return job_id(task) in marked
+
+    async def _marked_in(self, queue: str) -> set[str]:
+        async def find(mq: Corgi) -> set[str]:
+            return await marked_jobs(mq.topics, await ensure_notices(mq, queue))
+
+        try:
+            return await self._client.connection.persist(find, "list the starts of tasks")
+        except CorgiError as error:
+            self._warn(error)
+            return set()
 
     async def is_marked(self, task: Received[bytes]) -> bool:
         """Return whether a task that is delivered again has already started, so that its mark will fail it."""
@@ -146,10 +181,29 @@ class Starts:
         self._unacknowledged.discard(start)
         start.acknowledge()
 
-    def _stop_waiting_for_mark(self, start: Start) -> None:
+    def _stop_waiting_for_mark(self, start: Start, *, is_marked: bool = False) -> None:
         start.awaits_mark = False
         if start.task.key is None or start.is_finished:
             self._acknowledge(start)
+        elif not (is_marked or start.task.settled):
+            keep_running(start.task)
+            self._acknowledge(start)
+
+    def _mark_is_late(self, start: Start) -> None:
+        if start.task.key is None:
+            self._stop_waiting_for_mark(start)
+        else:
+            _ = self._client.spawn(self._outwait_outage(start))
+
+    async def _outwait_outage(self, start: Start) -> None:
+        """Free the key of an unmarked task only if the cluster answers. In an outage, that would protect nothing."""
+        with suppress(CorgiError):
+            await self._client.connection.persist(
+                lambda mq: job_by_id(mq.jobs, job_id(start.task), GROUP), "find a running task"
+            )
+        await asyncio.sleep(MARKING_S)
+        if start.awaits_mark:
+            self._stop_waiting_for_mark(start)
 
     def _begin(self, start: Start) -> None:
         if start.ended is not None:
@@ -166,7 +220,8 @@ class Starts:
 
     async def _guard(self, start: Start, ended: asyncio.Event) -> None:
         task, connection = start.task, self._client.connection
-        impatient = asyncio.get_running_loop().call_later(MARKING_S, self._stop_waiting_for_mark, start)
+        impatient = asyncio.get_running_loop().call_later(MARKING_S, self._mark_is_late, start)
+        mark: Receipt | None = None
         try:
             mq, reader, mark = await connection.persist(partial(self._store, task), "mark a task as started")
         except CorgiError as error:
@@ -175,7 +230,7 @@ class Starts:
         finally:
             self._pending -= 1
             impatient.cancel()
-            self._stop_waiting_for_mark(start)
+            self._stop_waiting_for_mark(start, is_marked=mark is not None)
         if not start.is_finished:
             await ended.wait()
         if start.has_outcome and await _is_settled(start) and await _clear(reader, mark) and mq is self._mq:
@@ -222,7 +277,7 @@ class Starts:
         if error.message not in self._warned:
             self._warned.add(error.message)
             logger.warning(
-                "if this worker dies, its running tasks will get no result, and those with a key will run again: %s",
+                "if this worker dies, its running tasks will get no result, and they do not hold their keys: %s",
                 error,
             )
 
