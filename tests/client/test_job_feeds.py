@@ -7,7 +7,14 @@ import pytest
 
 import corgi
 from corgi.base.mirroring import job_state
-from corgi.base.mirroring.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Progress, Reclaimed
+from corgi.base.mirroring.job_state import (
+    CopiedSchedule,
+    CopiedTimer,
+    GroupControls,
+    KeyedDedupRows,
+    Progress,
+    Reclaimed,
+)
 from corgi.base.records import read_batch
 from corgi.broker.messages import job_reads
 from corgi.client.transport.requests import info_of
@@ -59,7 +66,7 @@ async def test_feed_returns_each_change_once(mq):
     await mq.groups.create("g", "jobs")
     await mq.queues.pause("jobs", group="g")
     kinds = {type(item) for item in await reader.read()}
-    assert kinds >= {CopiedTimer, CopiedSchedule, DedupRows, GroupControls}
+    assert kinds >= {CopiedTimer, CopiedSchedule, KeyedDedupRows, GroupControls}
     assert await reader.read() == []
     await timer.cancel()
     await mq.schedules.delete("tick", "jobs")

@@ -11,8 +11,10 @@ from standby_support import NEVER, job_state_of, machine_of, same, take
 
 import corgi
 from corgi import CorgiError
+from corgi.base import levels
 from corgi.base.mirroring import job_state, mirrors
 from corgi.broker.messages import job_reads
+from corgi.broker.paxos_groups.group import Group
 from corgi.core.state.queues.settlement_records import SettledKey
 from corgi.mirror import jobs
 from corgi.mirror.copier import Copier
@@ -131,6 +133,19 @@ async def test_unique_names_survive_until_their_jobs_end(world):
     for name in jobs:
         assert await again[name].cancel()
         assert not (await world.target.submit("tasks", b"", unique=name)).duplicate
+
+
+async def test_standby_below_level_12_reports_the_ids_that_it_would_lose(world, monkeypatch):
+    standby, level = list(world.target_broker._driver.node.groups), Group.level.fget
+    await world.source.publish("jobs", b"once", dedup_id="order-1", dedup_for="1h", key="k")
+    async with world.mirror():
+        with monkeypatch.context() as patch:
+            patch.setattr(Group, "level", property(lambda one: levels.KEYED_IDS - 1 if one in standby else level(one)))
+            await eventually(lambda: any("feature level 12 is required" in text for text in world.said))
+            assert not job_state_of(world.target_broker)[-1]
+        await same(world)
+    await world.promote(freeze=False)
+    assert (await world.target.publish("jobs", b"twice", dedup_id="order-1", key="k")).duplicate
 
 
 async def test_deduplication_ids_names_and_pauses_survive(world):

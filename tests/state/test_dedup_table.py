@@ -6,7 +6,15 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_STEP_MS, REMEMBERED_MS
-from corgi.core.state.delays.dedup import BatchEntry, DedupEntry, DedupIds, Published, commit_key, portable_key
+from corgi.core.state.delays.dedup import (
+    BatchEntry,
+    DedupEntry,
+    DedupIds,
+    Published,
+    UniqueEntry,
+    commit_key,
+    portable_key,
+)
 
 
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
@@ -48,6 +56,17 @@ def test_sweeps_free_most_expired_ids_and_ended_names() -> None:
         assert not ids.needs_sweep(now_ms, has_ended)
     assert len(ids) < 1_500
     assert all(ids.holder(number.to_bytes(16), now_ms) and ids.name_holder(names[number]) for number in range(10))
+
+
+def test_submitter_of_a_unique_job_lasts_as_long_as_its_name() -> None:
+    ids, name = DedupIds(), portable_key(7, 0, bytes(16))
+    for offset, token in enumerate((b"a" * 12, b"b" * 12)):
+        ids.take_name(UniqueEntry(token + bytes(4), token, 0, name=name, submitter=token.upper()), offset, 0)
+    ids.sweep(2 * REMEMBERED_MS, levels.NEWEST, lambda _topic, _partition, job: job.offset != 1)
+    assert (len(ids), ids.submitter(name, b"b" * 12), ids.held_names(lambda *_: False)) == (2, b"B" * 12, 1)
+    for now_ms in (2 * REMEMBERED_MS, 4 * REMEMBERED_MS):
+        ids.sweep(now_ms, levels.NEWEST, lambda *_: True)
+    assert len(ids) == 0
 
 
 @pytest.mark.parametrize(("level", "remembered"), [(3, False), (4, True)])

@@ -176,12 +176,16 @@ class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class SendValueReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``counts`` is False if the wait has another value, or if it, the mailbox or the job has ended."""
+    """``counts`` is False if the wait has another value, or if it, the mailbox or the job has ended.
+
+    ``has_ended`` tells the last case apart, for a sender that may not ask for the job's status.
+    """
 
     TYPE: ClassVar[int] = 502
     error: int
     message: str = ""
     counts: bool = False
+    has_ended: bool = False
 
 
 class ReadFlow(WireRequest, frozen=True, array_like=True, gc=False):

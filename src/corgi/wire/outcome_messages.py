@@ -21,7 +21,8 @@ class JobQuery(WireMessage, frozen=True, array_like=True, gc=False):
     """A submitted job, and what earlier replies have said about it.
 
     Attributes:
-        token: The job's token. If it is empty, the reply has the token of the pending ``timer``.
+        token: The job's token. If it is empty, the reply has the token of the pending ``timer``, or
+            ``WITHHELD`` if that is another user's.
         offset: The job's offset, or -1 while only its token is known, or its ``timer`` that is due at ``due_ms``.
         expires_ms: Its expiry time, 0 if it has none, or -1 if its message has not been read yet.
         timer_offset: The offset of the timer's record in `__delay`, or -1 if that has not been read yet.

@@ -6,6 +6,7 @@ import pytest
 
 from corgi.base import levels
 from corgi.base.records import encode_batch
+from corgi.broker.paxos_groups.group import Group
 from corgi.client.consume.dead_letters import publish_batch
 from corgi.client.publish.once import CopyId
 from corgi.client.transport.requests import route_of
@@ -49,6 +50,20 @@ async def test_id_from_an_earlier_level_holds_until_it_expires(mq, name, monkeyp
     assert await duplicates(mq, name, ["ada"]) == [True]
     await asyncio.sleep(70)
     assert await duplicates(mq, name, ["ada", "bob"]) == [False, False]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_node_that_lags_behind_the_level_stores_no_second_copy(mq, name, monkeypatch, count):
+    def publish():
+        return asyncio.gather(*[mq.publish(name, b"order", key="ada", dedup_id=str(id_)) for id_ in range(count)])
+
+    await mq.topics.create(name, partitions=1)
+    first = await publish()
+    with monkeypatch.context() as lagging:
+        lagging.setattr(Group, "level", levels.KEYED_IDS - 1)
+        again = publish()
+        await asyncio.sleep(0.5)
+    assert [(one.duplicate, one.offset) for one in await again] == [(True, one.offset) for one in first]
 
 
 @pytest.mark.parametrize(("topic", "is_shared"), [("orders.fifo", True), ("orders", False)])

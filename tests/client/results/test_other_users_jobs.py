@@ -40,7 +40,7 @@ async def users():
 
 async def check_withheld(mq, job, original):
     """The SDK refuses the job, and the node discloses nothing to a client that asks anyway."""
-    for call in (job.result, job.status, job.cancel):
+    for call in (job.status, job.result, job.cancel):
         with pytest.raises(corgi.CorgiError, match="permission-denied"):
             await call()
     id_, token = await located_id(mq, job.id), parse_id(original.id).query.token.decode()
@@ -95,7 +95,7 @@ async def test_webhook_sends_by_name(users):
     assert await job.cancel()
     has_values = [await job.send("paid", 100, dedup_id=dedup_id) for dedup_id in ("payment", "never sent")]
     assert has_values == [True, False]
-    with pytest.raises(corgi.CorgiError, match="the job has ended"):
+    with pytest.raises(corgi.CorgiError, match="job-over"):
         await send_or_refuse(named, "late", True)
 
 
@@ -107,3 +107,54 @@ async def test_stand_in_reaches_no_other_job(users):
     await users.shop.submit(TOPIC, b"bob", dedup_id="1")
     with pytest.raises(corgi.CorgiError, match="permission-denied"):
         await (await users.partner.submit(TOPIC, b"bob", dedup_id="1")).send("paid", 70)
+
+
+@pytest.mark.parametrize(
+    ("options", "repeated"),
+    [
+        ({"unique": "1"}, {}),
+        ({"unique": "1", "delay": "1h"}, {}),
+        ({"timer_id": "1", "delay": "1h"}, {}),
+        ({"timer_id": "1", "delay": "1h", "replace": True}, {"replace": False}),
+        ({"timer_id": "1", "debounce": "1h"}, {"debounce": None, "delay": "1h"}),
+    ],
+)
+async def test_unfinished_job_is_withheld(users, options, repeated):
+    job = await users.shop.submit(TOPIC, b"ada", key="ada", **options)
+    own, read, other = [
+        await mq.submit(TOPIC, b"again", key="ada", **options | repeated)
+        for mq in (users.shop, users.worker, users.partner)
+    ]
+    assert [one._address.query.token for one in (own, read)] == [job._address.query.token] * 2
+    assert other.duplicate
+    await check_withheld(users.partner, other, job)
+    with pytest.raises(corgi.CorgiError, match="permission-denied"):
+        await other.send("paid", 70)
+
+
+async def test_unique_name_passes_to_the_next_user(users):
+    await users.shop.submit(TOPIC, b"ada", unique="1", expires="1ms")
+    await asyncio.sleep(0.01)
+    job = await users.partner.submit(TOPIC, b"bob", unique="1")
+    assert not job.duplicate
+    await check_withheld(users.shop, await users.shop.submit(TOPIC, b"ada", unique="1"), job)
+
+
+@pytest.mark.parametrize("key", [None, "ada"])
+async def test_each_user_has_its_own_burst(users, key):
+    async def submit(user, value):
+        return await getattr(users, user).submit(TOPIC, value, key=key, timer_id="1", debounce="1h")
+
+    jobs = [await submit(user, f"{user} {turn}") for turn in (1, 2) for user in ("shop", "partner")]
+    timers = (await users.worker.timers.list(TOPIC)).next
+    assert len(timers) == 2
+    for timer in timers:
+        await users.worker.jobs.run_now(timer.id, group="workers")
+    await users.worker.run(lambda job: job.value, TOPIC, group="workers", until_idle=True)
+    assert [await job.result(PATIENCE_S) for job in jobs] == [b"shop 2", b"partner 2"] * 2
+
+
+async def test_cancelling_by_name_ends_every_burst(users):
+    jobs = [await mq.submit(TOPIC, b"ada", timer_id="1", debounce="1h") for mq in (users.shop, users.partner)]
+    await users.shop.timers.cancel("1", topic=TOPIC)
+    assert [(await job.status()).state for job in jobs] == ["cancelled"] * 2

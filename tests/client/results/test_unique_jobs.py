@@ -30,8 +30,8 @@ async def run_all(mq, handler=upper):
     await mq.run(handler, TOPIC, group=GROUP, results=True, until_idle=True)
 
 
-async def reject(_):
-    raise corgi.Reject("no")
+async def reject(job):
+    job.reject("no")
 
 
 async def test_concurrent_submits_store_one_job(virtual_cluster):

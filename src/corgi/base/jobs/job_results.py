@@ -21,7 +21,9 @@ TOKEN = "corgi-job-token"  # on a job: a random value in hexadecimal, which is t
 REQUEST = "corgi-request"  # on a job: do not start it after its expiry time
 FIRST_OFFSET = "corgi-job-offset"  # on a copy that continues a job: the offset of the job's first message
 HELD_KEYS = "corgi-held-keys"  # on a child: digests of the topics and keys of the jobs that wait for it
-IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, HELD_KEYS, RETRY_FOR, RETRY_CHECK))  # of one job; never passed on
+SUBMITTER = "corgi-submitter"  # on a job with a named timer: the digest of its user, in hexadecimal
+# These belong to one job, and are never passed on.
+IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, HELD_KEYS, SUBMITTER, RETRY_FOR, RETRY_CHECK))
 CALLBACK_TOPIC = "corgi-batch-topic"  # on a batch: the topic of its callback, to which its submitter may publish
 ENDING = "corgi-ending"  # on a record under ``ending_key``: the job's state
 KIND = "corgi-result"  # on a result that has no value: one of the next two

@@ -53,6 +53,12 @@ def keyed_name(name: bytes, key: bytes | None) -> bytes:
     return name if key is None else name + KEY_MARK + blake2b(key, digest_size=KEY_DIGEST_BYTES).digest()
 
 
+def personal_name(name: bytes, key: bytes | None, submitter: bytes) -> bytes:
+    """Like ``keyed_name``, for only one user's messages. No key has the same form."""
+    digest = blake2b(keyed_name(name, key), digest_size=KEY_DIGEST_BYTES, salt=submitter, person=b"personal").digest()
+    return name + KEY_MARK + digest
+
+
 def without_key(timer_id: bytes) -> bytes:
     """Return the id that a timer would have if its message had no key."""
     has_key = is_named(timer_id) and timer_id[_NAME_AT + 1 :][-KEY_SUFFIX_BYTES:-KEY_DIGEST_BYTES] == KEY_MARK

@@ -112,6 +112,13 @@ class DedupRows(_Item, frozen=True, tag=6):
     rows: Annotated[bytes, Meta(max_length=ROWS_MAX * DEDUP_ID.size)]
 
 
+class KeyedDedupRows(DedupRows, frozen=True, tag=8):
+    """The rows of a source at feature level 12, with IDs of single keys and their submitters.
+
+    A standby below that level would not find them, so it refuses the item. Any other stores it as ``DedupRows``.
+    """
+
+
 class Reclaimed(_Item, frozen=True, tag=7):
     """What ``cleanup=settled`` has deleted: all before ``start``, and settled messages before ``offset``."""
 
@@ -119,7 +126,7 @@ class Reclaimed(_Item, frozen=True, tag=7):
     start: _Offset = 0
 
 
-type Item = Progress | Retries | GroupControls | CopiedTimer | CopiedSchedule | DedupRows | Reclaimed
+type Item = Progress | Retries | GroupControls | CopiedTimer | CopiedSchedule | DedupRows | KeyedDedupRows | Reclaimed
 type Change = tuple[TopicId, int, Item]  # topic, partition
 
 

@@ -4,11 +4,14 @@ A burst of submits is one job. Each replaces the job's named timer with one that
 so every submitter's ID leads to the one outcome. The command's guard names the old timer's offset, so it is refused if
 that has fired meanwhile, and the submit then starts the next job.
 
+Each user has its own bursts, or one would get the result of another's value. While the timer with the name and the key
+is another user's, a burst takes a **personal** timer with that name, and keeps it.
+
 Invariant: a deduplication entry for the request is part of the command, so a late copy changes nothing.
 """
 
 from hashlib import blake2b
-from typing import override
+from typing import NamedTuple, override
 
 from corgi.base import levels
 from corgi.base.auth.access import Operation
@@ -16,11 +19,12 @@ from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId
 from corgi.base.jobs import job_results
-from corgi.base.jobs.origin_headers import DEBOUNCED_SINCE
+from corgi.base.jobs.origin_headers import DEBOUNCED_SINCE, personal_name
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
+from corgi.broker.access.submitters import recorded_submitter, submitter_in, with_submitter
 from corgi.broker.delays.deduplication import DUPLICATE, PUBLISHED
 from corgi.broker.delays.requests import check_repeatable
 from corgi.broker.delays.timer_names import TimerNames
@@ -38,8 +42,8 @@ from corgi.broker.service.waits import Deadline, submit
 from corgi.core.delivery.ports import ReadValue
 from corgi.core.state.commands import guard_timers_at
 from corgi.core.state.data_records import data_record
-from corgi.core.state.delays.dedup import ID_BYTES, DedupEntry
-from corgi.core.state.delays.timer_keys import name_holders, public_id
+from corgi.core.state.delays.dedup import ID_BYTES, DedupEntry, Published
+from corgi.core.state.delays.timer_keys import name_holders, new_key, public_id
 from corgi.core.state.delays.timer_table import NamedTimer
 from corgi.core.state.delays.timers import encode_ended, encode_timer
 from corgi.core.state.queues.unique_names import plain_messages
@@ -50,6 +54,14 @@ _UNSPECIFIC = (
     "a debounced job with an argument, even a default one, needs a key or a timer_id, or it would replace others; "
     'pass what the job is about, as in key="customer-17"'
 )
+
+
+class _Burst(NamedTuple):
+    """A pending job, and the date of its first submit."""
+
+    token: bytes
+    since_ms: int
+    submitter: bytes
 
 
 class Debouncing(Service):
@@ -87,7 +99,7 @@ class Debouncing(Service):
                 await self._host.steps.next_step()
             if deadline.passed:
                 raise CorgiError("overloaded", "too many submits are waiting to replace this debounced job")
-            return await self._store(route, message, key, job)
+            return await self._store(client, route, message, key, job)
         finally:
             if self._last_turns.get(key) is turn:
                 del self._last_turns[key]
@@ -98,23 +110,29 @@ class Debouncing(Service):
         self._last_turns.clear()
 
     async def _store(
-        self, route: PartitionRoute, message: SubmitDebounced, key: bytes, job: RecordFields
+        self, client: ClientSession, route: PartitionRoute, message: SubmitDebounced, shared: bytes, job: RecordFields
     ) -> SubmitDebouncedReply:
         home, group, wait_s = route.group, self._host.groups[route.group], timeout_s(message.timeout_ms)
         if not (group.is_serving and group.replica.leading):
             raise CorgiError("not-leader", "another node leads the partition")
         check_repeatable(self._host, home, message.repeat_until_ms)
         entry_id = blake2b(b"debounce/" + message.token, digest_size=ID_BYTES).digest()
+        submitter = recorded_submitter(client, group.level)
+        name = personal_name(message.timer_name, job[0], submitter)
+        personal = new_key(message.topic, message.partition, name, group.level)
         if (first := group.machine.dedup_ids.find(entry_id)) is not None:
-            return SubmitDebouncedReply(OK, "", first.token, public_id(key), first.due_ms)
+            return await self._repeated(home, first, shared, personal)
         date_ms = required(self._host.timekeeper.date_ms())
-        holder = next(iter(name_holders(group.machine.timers.by_id, key)), None)
-        token, since_ms = (holder and await self._burst_of(home, holder)) or (message.token, date_ms)
+        key = personal if self._holder(home, personal) else shared
+        burst = await self._burst_of(home, holder := self._holder(home, key))
+        if key == shared and burst is not None and burst.submitter != submitter:
+            key, holder, burst = personal, None, None
+        token, since_ms, _ = burst or _Burst(message.token, date_ms, submitter)
         due_ms = date_ms + message.delay_ms
         if message.delay_ms_max >= 0:
             due_ms = min(due_ms, since_ms + message.delay_ms_max)
         headers = [*job[2], (DEBOUNCED_SINCE, b"%d" % since_ms), (job_results.TOKEN, token.hex().encode())]
-        batch = memoryview(encode_batch([(job[0], job[1], headers, due_ms)]))
+        batch = memoryview(encode_batch([(job[0], job[1], with_submitter(headers, submitter), due_ms)]))
         check_writable(route.due_at(due_ms), batch, later=True)
         if holder is None:
             check_capacity(route, batch)
@@ -129,13 +147,27 @@ class Debouncing(Service):
         if outcome.error in (DUPLICATE, UNSETTLED):
             if (first := await self._queries.query_one(PUBLISHED, home, entry_id, wait_s)) is None:
                 raise CorgiError("unsettled", "the job's timer has just ended or started")
-            token, due_ms = first.token, first.due_ms
-        elif outcome.error:
+            return await self._repeated(home, first, shared, personal)
+        if outcome.error:
             raise error_from_number(outcome.error, outcome.detail)
         return SubmitDebouncedReply(OK, "", token, public_id(key), due_ms)
 
-    async def _burst_of(self, home: GroupId, holder: NamedTimer) -> tuple[bytes, int] | None:
-        """Return the token of a pending job and the date of its first submit, or None if its message is lost."""
+    async def _repeated(self, home: GroupId, first: Published, shared: bytes, personal: bytes) -> SubmitDebouncedReply:
+        """Return the result of an earlier attempt. Once its timer has ended, either name leads to its job."""
+        burst = await self._burst_of(home, self._holder(home, personal))
+        key = personal if burst is not None and burst.token == first.token else shared
+        return SubmitDebouncedReply(OK, "", first.token, public_id(key), first.due_ms)
+
+    def _holder(self, home: GroupId, key: bytes) -> NamedTimer | None:
+        group = self._host.groups[home]
+        if not (group.is_serving and group.replica.leading):
+            raise CorgiError("not-leader", "another node leads the partition")
+        return next(iter(name_holders(group.machine.timers.by_id, key)), None)
+
+    async def _burst_of(self, home: GroupId, holder: NamedTimer | None) -> _Burst | None:
+        """Return the job of a pending timer, or None if its message is lost."""
+        if holder is None:
+            return None
         key, timer = holder
         log = self._host.groups[home].machine.partitions[DELAY, int(home)]
         stored = await TimerReader(self._host, self._read, home, log, timer.topic).timer_at(timer.offset, key)
@@ -145,4 +177,4 @@ class Debouncing(Service):
         token, since_ms = job_results.token_of(headers), job_results.offset_in(dict(headers).get(DEBOUNCED_SINCE), -1)
         if token is None or since_ms < 0:
             raise CorgiError("duplicate", "the timer_id belongs to a pending message that is not debounced")
-        return bytes.fromhex(token.decode()), since_ms
+        return _Burst(bytes.fromhex(token.decode()), since_ms, submitter_in(headers))

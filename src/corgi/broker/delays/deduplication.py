@@ -17,7 +17,7 @@ from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields, encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
-from corgi.broker.access.submitters import digest_of_token, may_learn_token, submitter_of
+from corgi.broker.access.submitters import digest_of_token, may_learn_token, recorded_submitter, submitter_of
 from corgi.broker.delays import rules
 from corgi.broker.delays.requests import TIMER, check_repeatable, due_time
 from corgi.broker.delays.timer_names import TimerNames
@@ -67,6 +67,7 @@ from corgi.wire.dedup_messages import (
 DUPLICATE = BY_CODE["duplicate"].number
 _OF_SOME_ITEMS = (DUPLICATE, UNSETTLED, BY_CODE["too-many-dedup-ids"].number)  # refusals that others might not get
 _FIFO_SUFFIX, _SQS_GROUP = ".fifo", "sqs"  # SQS defines the scope of the IDs in such a queue
+_NOBODY = bytes(TOKEN_BYTES)  # a submitter that matches no user
 
 Claim = tuple[bytes, tuple[bytes, ...]]  # the token and the keys of an entry
 First = tuple[Published, bytes]  # the publish that refuses an entry, and its submitter
@@ -98,6 +99,7 @@ class Deduplication(Service):
         if message.timer_name:
             named = self._names.new_key(route.group, message.topic, message.partition, message.timer_name, payload)
             candidate = self._names.candidate(route.group, named)
+            payload = self._names.signed(client, route.group, message.topic, payload)
         if due_ms < 0:
             body = encode_data([(message.topic, message.partition, payload)], records=[data_record(dedup_entry)])
         else:
@@ -187,14 +189,19 @@ class Deduplication(Service):
             asked = tuple([DedupEntry(one.id, one.token, one.window_ms, portable=one.portable) for one in entries])
             return await self._queries.query_one(REFUSING, group, asked, wait_s) or [None] * len(entries)
         topic = self._topic(message.topic)
-
-        def disclosed(entry: DedupEntry, first: Published, submitter: bytes) -> Published:
-            is_open = first.token == entry.token or may_learn_token(client, topic.name, submitter)
-            return first if is_open else first._replace(token=bytes(TOKEN_BYTES))
-
         claims = tuple([(entry.token, entry.keys(level)) for entry in entries])
         found = await self._queries.query_one(FIRSTS, group, claims, wait_s) or [None] * len(entries)
-        return [first and disclosed(entry, *first) for entry, first in zip(entries, found, strict=True)]
+        return [first and _disclosed(client, topic, entry, first) for entry, first in zip(entries, found, strict=True)]
+
+    async def _unique_holder(
+        self, client: ClientSession, group: GroupId, message: PublishOnce, entry: UniqueEntry
+    ) -> Published | None:
+        """Return the job that refuses a unique one, without its token if the client may not learn that."""
+        keys, wait_s = (entry.id, entry.name), timeout_s(message.timeout_ms)
+        if self._host.groups[group].level < levels.SUBMITTERS:  # Until level 12: older nodes answer only this query.
+            return await self._queries.query_one(UNIQUE_JOB, group, keys, wait_s)
+        first = await self._queries.query_one(UNIQUE_FIRST, group, keys, wait_s)
+        return first and _disclosed(client, self._topic(message.topic), entry, first)
 
     def _entry(
         self, client: ClientSession, route: PartitionRoute, message: PublishOnce, messages: Sequence[DecodedRecord]
@@ -208,14 +215,13 @@ class Deduplication(Service):
         if message.settled_for is not None:
             return RetryEntry(*fields, message.topic, message.partition, message.settled_for)
         if message.unique:
-            return UniqueEntry(*fields, self._unique_name(message, messages))
-        is_of_application = len(messages) == 1 and (DEDUP_ID, message.dedup_id) in messages[0].headers
-        if not is_of_application:
+            name = self._unique_name(message, messages)
+            return UniqueEntry(*fields, name, recorded_submitter(client, self._host.groups[route.group].level))
+        # Until level 12: an ID applies to its whole partition. The state refuses this entry once that level is active.
+        if not portable or self._host.groups[route.group].level < levels.KEYED_IDS:
             return DedupEntry(*fields)
-        if (group := self._host.groups[route.group]).level < levels.KEYED_IDS:
-            if group.is_gated:  # a new Paxos group would apply the command only after it has risen
-                raise levels.not_served()
-            return DedupEntry(*fields)  # Until level 12: an ID applies to its whole partition.
+        if len(messages) != 1 or (DEDUP_ID, message.dedup_id) not in messages[0].headers:
+            return KeyedEntry(*fields, portable)
         topic = self._host.meta.topics.by_id.get(message.topic) or self._topic(message.topic)  # saves a call
         is_fifo = topic.name.endswith(_FIFO_SUFFIX) and _SQS_GROUP in topic.settings.cleanup_groups
         submitter = submitter_of(client) if topic.settings.results_group else b""
@@ -235,7 +241,9 @@ class Deduplication(Service):
         group, wait_s = route.group, timeout_s(message.timeout_ms)
         if (earlier := await self._names.earlier(group, named, wait_s)) is not None:
             own = await self._queries.query_one(PUBLISHED, group, entry.id, wait_s)
-            return self._reply(message, earlier.key, own or Published(b"", -1, -1, earlier.due_ms))
+            if own is None or own.token != message.token:  # a refused unique job is remembered with another's token
+                own = Published(b"", -1, -1, earlier.due_ms)
+            return self._reply(message, earlier.key, own)
         if not _is_duplicate(self._host.groups[group], entry, named):
             check_capacity(route, memoryview(batch))
         outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
@@ -270,7 +278,7 @@ class Deduplication(Service):
         wait_s = timeout_s(message.timeout_ms)
         first: Published | None = None
         if outcome.error == DUPLICATE and isinstance(dedup_entry, UniqueEntry):
-            first = await self._queries.query_one(UNIQUE_JOB, group, (dedup_entry.id, dedup_entry.name), wait_s)
+            first = await self._unique_holder(client, group, message, dedup_entry)
         elif outcome.error == DUPLICATE and message.dedup_id:
             [first] = await self._refusing(client, group, message, [dedup_entry])
         elif outcome.error == DUPLICATE:
@@ -342,6 +350,12 @@ def _stored(entry: DedupEntry, named: bytes, offset: int, time_ms: int) -> Publi
     return PublishOnceReply(OK, "", False, -1, time_ms, public_id(named) or entry.token, entry.due_ms, entry.token)
 
 
+def _disclosed(client: ClientSession, topic: Topic, entry: DedupEntry, first: First) -> Published:
+    published, submitter = first
+    is_open = published.token == entry.token or may_learn_token(client, topic.name, submitter)
+    return published if is_open else published._replace(token=bytes(TOKEN_BYTES))
+
+
 def _first_with(group: PaxosGroup, token: bytes, keys: Sequence[bytes]) -> Published | None:
     """Return the publish that has an entry's token, or holds one of its keys."""
     machine = group.machine
@@ -407,6 +421,15 @@ def _unique_job(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[Publis
     yield latest if first is None or (latest is not None and latest.token == first.token) else first
 
 
+def _unique_first(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[First | None]:
+    """Like ``_unique_job``, with the submitter. Once the job has lost its name, that record may be gone."""
+    ids, (_, name) = group.machine.dedup_ids, keys
+    for job in filter(None, _unique_job(group, keys)):
+        holder = ids.name_holder(name)
+        has_name = holder is not None and holder.token == job.token
+        yield job, ids.submitter(name, job.token) or (b"" if has_name else _NOBODY)
+
+
 def _holder(group: PaxosGroup, keys: tuple[bytes, ...]) -> Iterator[bytes | None]:
     machine = group.machine
     holders = [machine.dedup_ids.holder(key, machine.elapsed_ms) for key in keys]
@@ -418,3 +441,4 @@ REFUSING = QueryKind(66, tuple[DedupEntry, ...], tuple[Published | None, ...], _
 FIRSTS = QueryKind(75, tuple[Claim, ...], tuple[First | None, ...], _firsts)
 HOLDER = QueryKind(40, tuple[bytes, ...], bytes, _holder)
 UNIQUE_JOB = QueryKind(61, tuple[bytes, bytes], Published, _unique_job)
+UNIQUE_FIRST = QueryKind(76, tuple[bytes, bytes], tuple[Published, bytes], _unique_first)

@@ -8,6 +8,8 @@ from corgi.base.cluster.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.jobs.origin_headers import keyed_name, named_timer_id, without_key
+from corgi.base.ports import ClientSession
+from corgi.broker.access.submitters import recorded_submitter, signed_batch
 from corgi.broker.delays.requests import NameHolder
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import TimerReader
@@ -31,6 +33,14 @@ class TimerNames:
         if without_key(id_ := named_timer_id(topic, name)) != id_:
             raise CorgiError("invalid-argument", "the name of a timer must be UTF-8 text")
         return new_key(topic, partition, keyed_name(name, message_key(batch)), self._host.groups[home].level)
+
+    def signed(self, client: ClientSession, home: GroupId, topic: TopicId, batch: memoryview) -> memoryview:
+        """Return the batch to store in a named timer, whose job records its submitter. Raises CorgiError."""
+        if (found := self._host.meta.topics.by_id.get(topic)) is None:
+            raise CorgiError("partition-not-open", f"this node does not know a topic with the id {topic} yet")
+        if not found.settings.results_group:
+            return batch
+        return signed_batch(batch, recorded_submitter(client, self._host.groups[home].level))
 
     def candidate(self, home: GroupId, key: bytes) -> NamedTimer | None:
         """Return the pending timer that may be the ``earlier`` one for a new key. Raises "not-leader"."""

@@ -76,7 +76,7 @@ class PublishingTogether(Service):
         self, client: ClientSession, message: PublishTogether, payload: memoryview
     ) -> Awaitable[PublishTogetherReply]:
         """Raises CorgiError if the request is refused before anything is proposed."""
-        parts = self._parts(message, payload)
+        parts = self._parts(client, message, payload)
         group = parts[0].route.group
         if any(part.route.group != group for part in parts):
             raise CorgiError("invalid-argument", "the partitions are not in one Paxos group")
@@ -93,7 +93,7 @@ class PublishingTogether(Service):
                 check_capacity(part.route, batch)
         return self._store(group, parts, entry, timeout_s(message.timeout_ms))
 
-    def _parts(self, message: PublishTogether, payload: memoryview) -> list[_Part]:
+    def _parts(self, client: ClientSession, message: PublishTogether, payload: memoryview) -> list[_Part]:
         parts: list[_Part] = []
         position = 0
         for wanted in message.batches:
@@ -103,6 +103,7 @@ class PublishingTogether(Service):
             route, timer = self._router.to_publish(wanted.topic, wanted.partition), b""
             if wanted.timer_name:
                 timer = self._names.new_key(route.group, wanted.topic, wanted.partition, wanted.timer_name, batch)
+                batch = self._names.signed(client, route.group, wanted.topic, batch)
             elif wanted.is_delayed:
                 timer = _digest(b"%d/%b" % (len(parts), message.token), TOKEN_BYTES)
             parts.append(_Part(wanted, route, bytes(batch), timer))

@@ -110,6 +110,10 @@ class JobWrites(Service):
         return replace(entry, items=tuple(items), length=length)
 
     def _checked(self, client: ClientSession, topic: TopicId, item: Item, level: levels.Level) -> Item:
+        if isinstance(item, job_state.KeyedDedupRows):
+            if level < levels.KEYED_IDS:  # Until level 12: a promotion would lose these IDs.
+                raise levels.not_active("a standby that copies the source's deduplication IDs", levels.KEYED_IDS)
+            return job_state.DedupRows(item.rows)
         if isinstance(item, GroupControls) and item.controls is not None:
             check_controls(item.controls)
             declared = item.declared and for_standby(item.declared)

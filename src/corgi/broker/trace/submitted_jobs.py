@@ -1,13 +1,13 @@
 """What the log says about submitted jobs: where a delayed one is stored, and how one without a result has ended."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from corgi.base.batches.compiled_codec import DecodedRecord
 from corgi.base.ids import DELAY, Offset
 from corgi.base.jobs.job_results import Ending, State, token_of
 from corgi.base.jobs.settlements import BROKER_NAMES, EXPLANATIONS, STARTED_LATER, Cause
-from corgi.base.records import may_hold, read_batch
+from corgi.base.records import Header, may_hold, read_batch
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.trace.assembly import Assembled, Assembly
 from corgi.broker.trace.index import HistoryIndexes
@@ -75,9 +75,9 @@ class JobHistory:
         """
         return await self._run(group, log, _find(group, log, tokens, first_open, since_ms, until_ms))
 
-    async def timer_token(self, group: PaxosGroup, log: PartitionLog, offset: int) -> bytes | None:
-        """Return the token of the job in the timer at this offset of `__delay`."""
-        return await self._run(group, log, _timer_token(group, offset))
+    async def timer_headers(self, group: PaxosGroup, log: PartitionLog, offset: int) -> Sequence[Header]:
+        """Return the headers of the job in the timer at this offset of `__delay`."""
+        return await self._run(group, log, _timer_headers(group, offset))
 
     async def _run[T](self, group: PaxosGroup, log: PartitionLog, job: Job[T]) -> T:
         return await run_job(self._host.steps, self._read, group, job, partial(check_open, log))
@@ -146,9 +146,9 @@ def _find(
     return found
 
 
-def _timer_token(group: PaxosGroup, offset: int) -> Job[bytes | None]:
+def _timer_headers(group: PaxosGroup, offset: int) -> Job[Sequence[Header]]:
     stored = yield from read_one(group, group.machine.partitions[DELAY, int(group.id)], offset)
     timer = None if stored is None else (yield from pick(stored, [Offset(offset)])).get(offset)
     if timer is None or timer.value is None:
-        return None
-    return token_of(read_batch(message_of(timer.value), checked=True)[0].headers)
+        return ()
+    return read_batch(message_of(timer.value), checked=True)[0].headers

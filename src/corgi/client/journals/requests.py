@@ -1,6 +1,6 @@
 """The requests about a flow that anybody with its ID can make: reading its steps, and sending it a value."""
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import OK, CorgiError
 from corgi.base.jobs import flows
 from corgi.base.jobs.flows import Entry, EntryKind
 from corgi.client.codecs import encode_sent
@@ -53,14 +53,14 @@ async def read_flow(shell: Shell, address: JobAddress, journal: Journal) -> Read
 
 async def send_value(
     shell: Shell, address: JobAddress, name: str, value: object, dedup_id: str | None = None, type_: object = None
-) -> bool:
+) -> SendValueReply:
     """Implement ``SubmittedJob.send``, for an address with a partition."""
     encoded = encode_sent(value, type_)
     check_size(encoded, f"the value for {step_name(name)!r}")
     id_ = shell.token() if dedup_id is None else id_of_value(dedup_id)
     route = await route_of(shell, address.topic)
     if address.partition >= route.partitions:
-        return False
+        return SendValueReply(OK)
     entry = Entry(EntryKind.SENT, name, bytes(encoded), text=id_, supplement=supplement_of(encoded))
     request = SendValue(route.topic, address.partition, address.query, entry)
-    return (await ask_for(shell, request, SendValueReply, group=int(route.groups[address.partition]))).counts
+    return await ask_for(shell, request, SendValueReply, group=int(route.groups[address.partition]))

@@ -21,6 +21,7 @@ lazy from corgi.client.transport.requests import ask_for, route_of
 lazy from corgi.client.transport.shell import Shell
 lazy from corgi.client.values.supplements import supplemented
 lazy from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
+lazy from corgi.wire.flow_messages import SendValueReply
 lazy from corgi.wire.group_bounds import NAME_CHARS_MAX
 lazy from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply, JobQuery, JobReport
 
@@ -116,7 +117,7 @@ class SubmittedJob[R]:
         Raises:
             JobFailed: The job has ended without a result, or its result has expired.
             CorgiError: `timeout`, after which the job continues and you can wait again, or `codec`.
-                `permission-denied` for a name or a duplicate `dedup_id` of another user, unless you may read the topic.
+                `permission-denied` for another user's named or duplicate job, unless you may read the topic.
         """
         report = (await self._wait(None, _deadline(self._watch.shell, timeout))).job
         if report.state != "succeeded":
@@ -156,7 +157,6 @@ class SubmittedJob[R]:
             status = await self._status_of(report, status.progress, reader)
             yield status
 
-    @write_call
     async def send(self, name: str, value: object, *, type_: object = None, dedup_id: str | None = None) -> bool:
         """Send a value to the job's `wait_for` or `receive` with this name, before or while it waits.
 
@@ -173,6 +173,10 @@ class SubmittedJob[R]:
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, or `unknown-job` as for `cancel`.
         """
+        return (await self._send(name, value, dedup_id, type_)).counts
+
+    @write_call
+    async def _send(self, name: str, value: object, dedup_id: str | None, type_: object = None) -> SendValueReply:
         shell = self._watch.shell
         return await send_value(shell, await known_address(shell, self._located), name, value, dedup_id, type_)
 

@@ -64,17 +64,17 @@ def notable_children(step: JobStep, limit: int) -> list[tuple[int, JobChild]]:
 
 async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object, dedup_id: str | None = None) -> None:
     """Like ``job.send``, but raise "job-over" or "invalid-step" if the job does not get the value."""
-    if await job.send(name, value, dedup_id=dedup_id):
+    reply = await job._send(name, value, dedup_id)
+    if reply.counts:
         return
+    has_ended = reply.has_ended
     try:
-        status = await job.status()
+        await check_found(job, status := await job.status())
+        has_ended = status.ended
     except CorgiError as error:
-        if error.code != "permission-denied":
+        if error.code != "permission-denied":  # for another user's job, only the reply says that it has ended
             raise
-        text = f"the job has ended, was already sent another value for {name!r}, or that wait has ended"
-        raise CorgiError("invalid-step", text, hint="its submitter can see its status") from None
-    await check_found(job, status)
-    if status.ended:
+    if has_ended:
         raise CorgiError("job-over", "the job has already ended", hint="its status shows how")
     text = f"the job was already sent another value for {name!r}, or that wait has ended"
     raise CorgiError("invalid-step", text, hint="only the first value for each name counts; its status shows the wait")

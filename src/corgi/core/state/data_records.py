@@ -20,7 +20,6 @@ from corgi.core.state.delays.dedup import (
     DedupEntry,
     Freed,
     KeyedEntry,
-    Published,
     ReservedEntry,
     RetryEntry,
     UniqueEntry,
@@ -121,6 +120,9 @@ def _decoded(state: GroupState, item: Item) -> Record:
         raise _no_rule(item)
     if (record := decode_or_none(_DECODERS[item.kind].decode, item.body)) is None:
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed")
+    # A node that has yet to learn of the level derives no key, so it would miss the entry of an earlier attempt.
+    if item.kind == DataRecordKind.DEDUP_ENTRY and record.portable and state.level >= levels.KEYED_IDS:
+        raise CorgiError("unsettled", "the feature level has just risen")
     return cast("Record", record)
 
 
@@ -192,7 +194,7 @@ def _add_at(state: GroupState, entries: Sequence[DedupEntry], first: int) -> Non
     for offset, entry in enumerate(entries, first):
         ids.add(entry, offset, elapsed_ms, log_time_ms, level)
         if isinstance(entry, UniqueEntry):
-            ids.put_name(entry.name, Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms))
+            ids.take_name(entry, offset, elapsed_ms)
     if level >= levels.ELAPSED_TIME:
         state.dedup_until_ms = max(state.dedup_until_ms, *[elapsed_ms + entry.window_ms for entry in entries])
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.jobs.job_results import TOKEN_CHARACTERS, WITHHELD
+from corgi.base.jobs.origin_headers import is_named
 from corgi.broker.access.submitters import digest_of_token
 from corgi.broker.queues.flows.journals import Journals, Round
 from corgi.broker.queues.flows.notices import Reports
@@ -47,7 +48,7 @@ class NameHolders:
     async def behind(self, part: Partition, journals: Journals | None, query: JobQuery) -> JobQuery | None:
         """Return the job of a stand-in, unless it has lost its name."""
         key = query.timer[:TOKEN_CHARACTERS]
-        if len(query.timer) <= TOKEN_CHARACTERS:  # it comes from a duplicate deduplication ID
+        if len(query.timer) <= TOKEN_CHARACTERS or is_named(query.timer):  # it comes from a duplicate submit
             raise CorgiError("permission-denied", "another user has submitted this job; address it by a name")
         job = None if journals is None else await self.of(part, (await journals.heads([key]))[key])
         return job if job is not None and stand_in(key, job).timer == query.timer else None

@@ -16,7 +16,6 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from corgi.base import levels
 from corgi.base.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
@@ -26,7 +25,7 @@ from corgi.base.records import read_batch
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import awaits_jobs
-from corgi.broker.access.submitters import may_learn_token, submitter_of
+from corgi.broker.access.submitters import may_learn_token, recorded_submitter
 from corgi.broker.queues.flows.journals import RECORD_BYTES, Journals, Round
 from corgi.broker.queues.flows.leader import Tools
 from corgi.broker.queues.flows.name_holders import stand_in
@@ -80,8 +79,7 @@ class JobNames(Service):
         key, batch = _key_of(message.name), bytes(payload)
         async with self._tools.led.leading(message.topic, message.partition) as part:
             journals = await self._flows.journals_of(part)
-            # Until level 12: older nodes would drop the submitter.
-            submitter = submitter_of(client) if self._host.groups[part.group].level >= levels.SUBMITTERS else b""
+            submitter = recorded_submitter(client, self._host.groups[part.group].level)
             for _ in range(3):  # another request may bind the name while this one reads
                 seen = (await journals.heads([key]))[key]
                 if (holder := await self._holder_for(client, part, key, seen)) is not None:

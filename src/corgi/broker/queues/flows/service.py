@@ -175,14 +175,14 @@ class Flows(Service):
             if message.job.token == WITHHELD:
                 named = await self._tools.holders.behind(part, self.stored_journals(part), message.job)
                 if named is None:
-                    return f.SendValueReply(OK)
+                    return f.SendValueReply(OK, has_ended=True)
                 message = replace(message, job=named)
             reports = await self._tools.reports(part, [message.job])
             job = reports[0].query if reports else None
             if reports and reports[0].state == "dead":  # the retry of its letter may need the value
                 job = JobQuery(message.job.token, Offset(reports[0].offset))
             elif job is None:  # a repeated request may find that its value has let the job finish
-                return f.SendValueReply(OK, "", await self._was_sent(part, message))
+                return f.SendValueReply(OK, "", await self._was_sent(part, message), has_ended=True)
             elif job.offset < 0 and not job.timer:
                 raise CorgiError("unknown-job")
             journals = (await self._leader_of(part)).journals
@@ -190,7 +190,7 @@ class Flows(Service):
             counts = await journals.change([job.token], edit, 1 + message.entry.size // RECORD_BYTES)
         if isinstance(counts, CorgiError):
             raise counts
-        return f.SendValueReply(OK, "", counts)
+        return f.SendValueReply(OK, "", counts, has_ended=reports[0].state == "dead")
 
     async def _was_sent(self, part: Partition, message: f.SendValue) -> bool:
         if not self.has_steps(part.log.topic):

@@ -8,7 +8,6 @@ Invariant: an ID is freed only if its batch was aborted or was never copied, so 
 
 from hashlib import blake2b
 
-from corgi.base import levels
 from corgi.base.cluster.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.jobs import job_results
@@ -17,7 +16,7 @@ from corgi.base.support.offset_ranges import contains
 from corgi.base.topics.setting_values import UNLIMITED
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import manages
-from corgi.broker.access.submitters import may_learn_token, submitter_of
+from corgi.broker.access.submitters import may_learn_token, recorded_submitter
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
@@ -65,8 +64,7 @@ class BatchIds(Service):
                 return ClaimBatchIdReply(OK)
             retention_ms = results.settings.retention_ms
             window_ms = message.window_ms if retention_ms == UNLIMITED else min(message.window_ms, retention_ms)
-            # Until level 12: older nodes store no submitter.
-            submitter = submitter_of(client) if self._host.groups[part.group].level >= levels.SUBMITTERS else b""
+            submitter = recorded_submitter(client, self._host.groups[part.group].level)
             await self._write(part, BatchEntry(digest, message.token, window_ms, -1, key, message.offset, submitter))
         return ClaimBatchIdReply(OK)
 

@@ -14,6 +14,7 @@ A job with several messages (``copies``) is unfinished while any of them is open
 A settled job has its result, or else the state that its settlement has recorded (``recorded_endings``).
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -26,6 +27,7 @@ from corgi.base.jobs.job_results import (
     KIND,
     NO_VALUE,
     NOT_STARTED,
+    WITHHELD,
     Ending,
     decode_offsets,
     offset_key,
@@ -36,6 +38,9 @@ from corgi.base.jobs.job_results import (
 from corgi.base.jobs.origin_headers import is_named
 from corgi.base.jobs.settlements import NOT_STARTED_IN_TIME
 from corgi.base.limits import CLOCK_STEP_MS
+from corgi.base.ports import ClientSession
+from corgi.base.records import Header
+from corgi.broker.access.submitters import may_learn_token, submitter_in
 from corgi.broker.queues.outcomes import recorded_endings
 from corgi.broker.queues.outcomes.holders import Holders
 from corgi.broker.queues.outcomes.inferred_endings import Inference
@@ -72,6 +77,7 @@ class Inquiry:
         part: Partition,
         results: PartitionLog,
         request: AwaitJobs,
+        client: ClientSession | None = None,
     ) -> None:
         self.unfinished = dict(enumerate(request.jobs))
         self.timers: dict[int, TimerVersion] = {}
@@ -80,6 +86,7 @@ class Inquiry:
         self.to_locate = {job.token for job in request.jobs if job.offset < 0 and not job.timer}
         self._unlocated = {index for index, job in self.unfinished.items() if job.offset < 0 and not job.timer}
         self._host = host
+        self._client = client
         self._holders = holders
         self._readers = readers
         self._part = part
@@ -306,13 +313,26 @@ class Inquiry:
         if timer is None or timer.topic != log.topic:
             return False
         if is_named(job.timer) and timer.offset != job.timer_offset:
-            token = await self._readers.history.timer_token(self._group, log, timer.offset)
+            headers = await self._readers.history.timer_headers(self._group, log, timer.offset)
+            token = token_of(headers)
+            if token and job.token in (b"", WITHHELD) and not self._may_learn_token(submitter_in(headers)):
+                token = WITHHELD
             is_same = token == job.token if job.token else timer.due_ms == job.due_ms
             if not is_same:
                 return False
             self.unfinished[index] = replace(job, token=token or b"", timer=id_, timer_offset=timer.offset)
         self.timers[index] = key, timer.offset
         return True
+
+    def _may_learn_token(self, submitter: bytes) -> bool:
+        topic = self._host.meta.topics.by_id.get(self._part.log.topic)
+        return self._client is not None and topic is not None and may_learn_token(self._client, topic.name, submitter)
+
+    def _is_message_of(self, job: JobQuery, headers: Sequence[Header]) -> bool:
+        """An overdue job needs no token, so that any submitter of its unique name can make it expire."""
+        if job.token == WITHHELD:
+            return 0 < (expiry_of(headers) or 0) <= self._host.wall_ms()
+        return token_of(headers) == job.token
 
     async def _read_messages(self) -> None:
         """Learn the expiry times of new jobs, and end those whose offsets hold other messages."""
@@ -329,7 +349,7 @@ class Inquiry:
         messages = await self._readers.messages.find(self._group.id, log, {Offset(one.offset) for one in jobs.values()})
         for index, job in jobs.items():
             message = messages.get(Offset(job.offset))
-            if message is not None and token_of(message.headers) != job.token:
+            if message is not None and not self._is_message_of(job, message.headers):
                 self._end(index, "deleted")
             elif message is not None:
                 self.unfinished[index] = replace(job, expires_ms=expiry_of(message.headers) or 0, scope=self._scope)

@@ -127,7 +127,8 @@ class JobOutcomes(Service):
 
     async def _inquiry(self, client: ClientSession, part: Partition, request: AwaitJobs) -> Inquiry:
         holders = Holders(self._led, self._revocations, part)
-        return Inquiry(self._host, self._readers, holders, part, await self._results_of(client, part), request)
+        results = await self._results_of(client, part)
+        return Inquiry(self._host, self._readers, holders, part, results, request, client)
 
     async def _await_news(self, client: ClientSession, part: Partition, inquiry: Inquiry, deadline: Deadline) -> None:
         pauses_s = iter(DOUBT_PAUSES_S)

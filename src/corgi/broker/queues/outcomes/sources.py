@@ -7,6 +7,7 @@ from corgi.base.cluster.incarnation import LOST_EPOCHS_MAX
 from corgi.base.ids import Offset
 from corgi.base.jobs.job_results import ENDING, Ending, State, ending_key
 from corgi.base.limits import MIB
+from corgi.base.records import Header
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -34,7 +35,7 @@ class History(Protocol):
         until_ms: int = -1,
     ) -> dict[bytes, int]: ...
 
-    async def timer_token(self, group: PaxosGroup, log: PartitionLog, offset: int) -> bytes | None: ...
+    async def timer_headers(self, group: PaxosGroup, log: PartitionLog, offset: int) -> Sequence[Header]: ...
 
 
 class Readers(NamedTuple):

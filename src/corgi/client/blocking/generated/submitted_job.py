@@ -35,7 +35,7 @@ class SubmittedJob[R]:
         Raises:
             JobFailed: The job has ended without a result, or its result has expired.
             CorgiError: `timeout`, after which the job continues and you can wait again, or `codec`.
-                `permission-denied` for a name or a duplicate `dedup_id` of another user, unless you may read the topic.
+                `permission-denied` for another user's named or duplicate job, unless you may read the topic.
         """
         return self._thread.call(lambda: self._job.result(timeout), limits.whole_call(timeout))
 

@@ -19,6 +19,7 @@ From feature level 9, an entry can hold the name of a unique job, and then has n
 
 From feature level 12, an application's ID applies to one message key. The ID of a job or a batch may add a second
 entry with the same window, under its ``submitter_key``. That has the digest of a user in place of a token.
+A unique job adds one too, which has no position, and expires with its name.
 
 Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layout is the same on every replica.
 """
@@ -59,6 +60,7 @@ _SWEEP_CYCLE = 1 << 24
 _NAME_EXPIRY_MS = 1 << 47  # in thousands of years. On a standby, it differs by the elapsed times of the two clusters.
 _WINDOW_EXPIRY_MS_MAX = 1 << 46
 _WINDOWS_END = _WINDOW_EXPIRY_MS_MAX.to_bytes(_TIME_BYTES, "big")  # the records of names sort after this
+_NO_POSITION = bytes(_TIME_BYTES) + (-1).to_bytes(8, signed=True)  # neither a due time nor an offset, after the expiry
 
 
 class DedupEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -82,8 +84,8 @@ class DedupEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class KeyedEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     """The entry of an ID that applies to one message key, and is stored under the portable key ``keyed`` (level 12).
 
-    An entry for the whole partition, such as one from an earlier level, refuses it too. In an SQS FIFO queue, it is
-    such an entry itself, and ``keyed`` equals ``portable``.
+    An entry for the whole partition, such as one from an earlier level, refuses it too. For a letter's copy, and in an
+    SQS FIFO queue, it is such an entry itself, and ``keyed`` equals ``portable``.
     """
 
     keyed: Annotated[bytes, Meta(min_length=_PORTABLE.size, max_length=_PORTABLE.size)] = bytes(_PORTABLE.size)
@@ -118,13 +120,14 @@ class BatchEntry(DedupEntry, frozen=True, array_like=True, omit_defaults=True, g
         return DedupEntry(_uncommitted_key(key), self.token, self.window_ms)
 
 
-class UniqueEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+class UniqueEntry(DedupEntry, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The entry of a job that also takes the portable key ``name`` (level 9). ``id`` recognises its call's retries."""
 
     name: Annotated[bytes, Meta(min_length=_PORTABLE.size, max_length=_PORTABLE.size)] = bytes(_PORTABLE.size)
+    submitter: Annotated[bytes, Meta(max_length=TOKEN_BYTES)] = b""  # from level 12
 
 
-_WITH_SUBMITTER = (KeyedEntry, BatchEntry)
+_WITH_SUBMITTER = (KeyedEntry, BatchEntry, UniqueEntry)
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -220,7 +223,7 @@ class DedupIds:
     def name_holder(self, key: bytes) -> Published | None:
         """Like ``find_name``, unless a sweep has found that the job has ended."""
         record = self._table.get(key) or b""
-        return _named_job(record) if record > _WINDOWS_END else None
+        return _named_job(record) if _is_name(record) else None
 
     def refusing_job(self, entry: UniqueEntry, has_ended: HasEnded) -> Published | None:
         """Return the job that has the entry's name, if it is unfinished or the entry's own call has stored it."""
@@ -242,6 +245,19 @@ class DedupIds:
 
     def put_name(self, key: bytes, job: Published, expires_ms: int = _NAME_EXPIRY_MS) -> None:
         self._put(key, expires_ms, job.due_ms + 1, job.offset, job.token)
+
+    def take_name(self, entry: UniqueEntry, offset: int, elapsed_ms: int) -> None:
+        """Give a name to the job of an entry that ``check`` has accepted."""
+        if (earlier := self.name_holder(entry.name)) is not None:
+            self._expire_submitter(entry.name, earlier, elapsed_ms)
+        self.put_name(entry.name, Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms))
+        if entry.submitter:
+            self.put_name(submitter_key(entry.name, entry.token), Published(entry.submitter, -1, -1, -1))
+
+    def _expire_submitter(self, name: bytes, job: Published, elapsed_ms: int) -> None:
+        key = submitter_key(name, job.token)
+        if (submitter := self.find_name(key)) is not None:
+            self.put_name(key, submitter, elapsed_ms)
 
     def free(self, freed: Freed, elapsed_ms: int) -> None:
         for key in freed.keys:
@@ -307,7 +323,7 @@ class DedupIds:
         result = offset if entry.due_ms < 0 else -entry.due_ms - 1
         key = entry.keyed if isinstance(entry, KeyedEntry) else entry.keys(level)[0]
         self._put(key, elapsed_ms + entry.window_ms, log_time_ms, result, entry.token)
-        if isinstance(entry, _WITH_SUBMITTER) and entry.submitter:
+        if isinstance(entry, _WITH_SUBMITTER) and entry.submitter and not isinstance(entry, UniqueEntry):
             key = submitter_key(key, entry.token)
             self._put(key, elapsed_ms + entry.window_ms, log_time_ms, result, entry.submitter)
 
@@ -339,8 +355,9 @@ class DedupIds:
         """Let the names of ended jobs in one bucket expire. A standby sees that as a change."""
         for record in self._table.records_above(_PORTABLE.size, bucket, _WINDOWS_END):
             topic, partition, _ = _PORTABLE.unpack_from(record, _HEAD.size)
-            if has_ended(topic, partition, job := _named_job(record)):
+            if _is_name(record) and has_ended(topic, partition, job := _named_job(record)):
                 self.put_name(record[_HEAD.size :], job, elapsed_ms)
+                self._expire_submitter(record[_HEAD.size :], job, elapsed_ms)
 
     def _make_space(
         self, forgotten_ms: int, level: Level, reserve: int = 0, elapsed_ms: int = 0, has_ended: HasEnded | None = None
@@ -369,7 +386,7 @@ class DedupIds:
             if record <= _WINDOWS_END:
                 return record < forgotten
             topic, partition, _ = _PORTABLE.unpack_from(record, _HEAD.size)
-            return has_ended(topic, partition, _named_job(record))
+            return _is_name(record) and has_ended(topic, partition, _named_job(record))
 
         sample = list(self._table.spread_sample(2 * SAMPLED_BUCKETS))
         return sum(map(is_stale, sample)) > STALE_SHARE * len(sample)
@@ -411,6 +428,11 @@ def commit_key(topic: int, partition: int, offset: int) -> bytes:
 def submitter_key(key: bytes, token: bytes) -> bytes:
     """Return the key that records the submitter of a job, in the partition of a portable key."""
     return key[:-ID_BYTES] + blake2b(token, digest_size=ID_BYTES, person=b"submitter").digest()
+
+
+def _is_name(record: bytes) -> bool:
+    """Return whether a record is that of a name which has not expired, and not that of its submitter."""
+    return record > _WINDOWS_END and not record.startswith(_NO_POSITION, _TIME_BYTES)
 
 
 def _named_job(record: bytes) -> Published:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.ids import TopicId
 from corgi.base.jobs.origin_headers import timer_name
 from corgi.base.mirroring import job_state
@@ -53,6 +54,7 @@ class JobVersion(NamedTuple):
     schedules: Mapping[ScheduleKey, Schedule]
     ids: CapturedIds
     endings: Mapping[Place, tuple[str, EndingRanges]] = {}
+    level: levels.Level = levels.FIRST
 
 
 class NewTimer(NamedTuple):
@@ -77,7 +79,8 @@ def capture(state: GroupState, places: Collection[Place]) -> JobVersion:
         for place, log in logs
         if place in state.settled.endings and log.settings.results_group in sets.get(place, ())
     }
-    return JobVersion(state.elapsed_ms, sets, reclaimed, timers, schedules, state.dedup_ids.freeze(), endings)
+    ids = state.dedup_ids.freeze()
+    return JobVersion(state.elapsed_ms, sets, reclaimed, timers, schedules, ids, endings, state.level)
 
 
 def changes(
@@ -249,12 +252,13 @@ def _new_ids(old: CapturedIds, new: JobVersion, places: Collection[Place]) -> It
     """IDs are never removed from a standby: they expire there too. A freed ID is a change of its entry."""
     table = yield from new.ids.table.without(old.table)
     rows: dict[Place, list[bytes]] = {}
+    item = job_state.KeyedDedupRows if new.level >= levels.KEYED_IDS else DedupRows
     for some in _parts(new.ids._replace(table=table).portable(new.elapsed_ms, ended=True)):
         for place, row in filter(None, some):
             if place in places:
                 rows.setdefault(place, []).append(row)
                 if len(rows[place]) == ROWS_MAX:
-                    yield (*place, DedupRows(b"".join(rows.pop(place))))
+                    yield (*place, item(b"".join(rows.pop(place))))
         yield None
     for place, rest in rows.items():
-        yield (*place, DedupRows(b"".join(rest)))
+        yield (*place, item(b"".join(rest)))
