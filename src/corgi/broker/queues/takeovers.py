@@ -143,11 +143,11 @@ class Takeovers(Service):
     def _is_due(self, queue: _Queue, client: ClientSession, declaration: Declaration) -> bool:
         """Return whether a declaration is new, or is in force and has to be stored again."""
         declared = self._declared(queue)
+        lacks_result_type = self._storable(queue, declaration).result_type not in (b"", *declared.result_types)
         if not self._is_in_force(queue, declaration):
-            return declaration.fingerprint not in declared.known
+            return declaration.fingerprint not in declared.known or (lacks_result_type and bool(declared.result_types))
         lacks_schedule = declaration.schedule is not None and not declared.scheduled
         may_add_it = lacks_schedule and self._may_write(client, self._topic_of(queue.part).name)
-        lacks_result_type = self._storable(queue, declaration).result_type not in (b"", *declared.result_types)
         return may_add_it or lacks_result_type or queue.is_disturbed or not declared.is_complete
 
     def _may_return(self, queue: _Queue, declaration: Declaration) -> bool:
@@ -185,7 +185,9 @@ class Takeovers(Service):
 
     def _is_in_force(self, queue: _Queue, declaration: Declaration) -> bool:
         in_force = self._declared(queue).in_force
-        return in_force is not None and in_force.fingerprint == declaration.fingerprint
+        if in_force is None or in_force.fingerprint != declaration.fingerprint:
+            return False
+        return len({in_force.result_type, declaration.result_type} - {b""}) <= 1  # either may be unknown
 
     # -- storing ------------------------------------------------------------------------------------------------------
 

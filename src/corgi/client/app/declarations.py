@@ -47,9 +47,10 @@ class FunctionQueue(NamedTuple):
 
     def declaration(self) -> Declaration:
         limits = change_of(cast("QueueLimits", {name: one for name, one in self.limits.items() if one is not None}))
-        types = self.argument_type, self.result_type
-        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options, *types))
-        return Declaration(sha256(encoded).digest()[:FINGERPRINT_BYTES], limits, self.schedule, *types)
+        # Queues store fingerprints, so unchanged code must keep its own. The node compares the result's type itself.
+        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options, self.argument_type))
+        fingerprint = sha256(encoded).digest()[:FINGERPRINT_BYTES]
+        return Declaration(fingerprint, limits, self.schedule, self.argument_type, self.result_type)
 
 
 class Difference(NamedTuple):
