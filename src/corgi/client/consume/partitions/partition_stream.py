@@ -127,7 +127,9 @@ class PartitionStream:
 
     def _capacity(self, unit: AssignedUnit, open_max: int) -> int:
         """Return how many more messages may be open. Each can split a range, but a single one splits none."""
-        parked = unit.parked.open_heads if self._shell.core.routing.has_cursor_pages else 0
+        parked = unit.parked.open_heads
+        if parked and not self._shell.core.routing.has_cursor_pages:  # Until level 12: parked heads count as open
+            parked = 0
         return max(1, open_max - unit.progress.unread_ranges) + parked - len(unit.progress.open)
 
     def _messages(self, records: list[DecodedRecord], position: int) -> list[UnitMessage]:
