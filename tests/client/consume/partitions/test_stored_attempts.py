@@ -9,10 +9,12 @@ import pytest
 from tests.client.consume.runner_variants import MemoryStore
 
 import corgi
+from corgi.base.topics.part_names import retry_topic
 from corgi.cli.messages import sub
 from corgi.client.consume.partitions import parking, streams
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.core.parked_keys import PARKED_MAX
+from corgi.client.core.progress import RANGES_MAX
 from corgi.client.core.routing import Routing
 from suites.known_issues import expect
 from waiting import eventually
@@ -536,3 +538,25 @@ async def test_exactly_once_repeats_nothing_in_a_cluster_without_pages(mq, name,
             await asyncio.sleep(20)
             assert not stored_pages(virtual_cluster)
     assert sorted(handled) == list(range(len(keys)))
+
+
+async def test_exactly_once_repeats_no_retried_letter_in_a_cluster_without_pages(mq, name, monkeypatch):
+    """Until level 12: the retry topic has the same limit of unsettled messages as its source."""
+    monkeypatch.setattr(Routing, "has_cursor_pages", False)
+    retries = retry_topic(name, "g")
+    await mq.topics.create(name, partitions=1)
+    await mq.topics.create(retries, partitions=1, colocate_with=name)
+    values = [b"bad", b"good"] * (RANGES_MAX + 50)
+    await mq.publish_many(retries, [(None, value) for value in values])
+    handled = []
+
+    async def handle(message):
+        if is_down and message.value == b"bad":
+            message.retry(after="1h")
+        else:
+            handled.append(message.offset)
+
+    for is_down in (True, False):
+        async with worker(mq, handle, name, semantics="exactly_once", backoff_max="1h" if is_down else "1s"):
+            await asyncio.sleep(20)
+    assert sorted(handled) == list(range(len(values)))

@@ -86,7 +86,10 @@ class Streams:
         """
         if stream.key[0] in self.options.optional:
             optional = sum([unit.topic in self.options.optional for unit in self._units.values()])
-            return max(1, OPEN_MAX // 2 // max(1, optional))
+            share = max(1, OPEN_MAX // 2 // max(1, optional))
+            # Until level 12: without pages, an exactly-once checkpoint must hold all its ranges.
+            is_limited = self._exact and not self._shell.core.routing.has_cursor_pages
+            return min(share, EXACT_OPEN_MAX) if is_limited else share
         return EXACT_OPEN_MAX if self._exact else 0
 
     @property
