@@ -162,6 +162,25 @@ async def test_a_consumer_cannot_invent_a_message_through_a_replay(admin: corgi.
     assert (await published())[1:] == [(b"invented", ())]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("group", ["reader", "reader.eu/1"])
+async def test_a_retried_letter_that_fails_again_can_be_replayed(admin: corgi.Corgi, login: Login, group: str) -> None:
+    async def reject(message: corgi.Delivered[bytes]) -> None:
+        attempts.append(message.value)
+        message.reject("declined")
+
+    attempts: list[bytes | None] = []
+    await admin.topics.create("news", partitions=1)
+    await admin.publish("news", b"real", timestamp=1)
+    reader, letters = await login("reader", consume="news"), admin.dead_letters("news", group=group)
+    await reader.run(reject, "news", group=group, until_idle=True)
+    assert await letters.retry() == (1, 0)
+    await reader.run(reject, "news", group=group, until_idle=True)
+    assert attempts == [b"real"] * 2
+    assert [one.unverified async for one in letters.unresolved()] == [True]
+    assert await letters.replay() == (1, 0)
+
+
 async def test_a_new_namespace_takes_no_group_unless_it_is_named(admin: corgi.Corgi, login: Login) -> None:
     await admin.topics.create("carts", partitions=1)
     shop = await login("shop", consume="carts")

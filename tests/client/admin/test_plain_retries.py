@@ -127,3 +127,25 @@ async def test_letter_of_a_deleted_group_remains(mq):
     letters = await reject_all(mq, "orders")
     await mq.groups.delete("billing")
     assert await letters.retry() == (0, 1)
+
+
+async def test_retried_letter_keeps_its_timestamp(mq):
+    await mq.topics.create("orders")
+    await mq.publish("orders", b"1", key="a")
+    [original] = await handled_by(mq, "orders", "shipping")
+    letters = await reject_all(mq, "orders")
+    await asyncio.sleep(1)
+    assert await letters.retry() == (1, 0)
+    await reject_all(mq, "orders")
+    assert await letters.retry() == (1, 0)
+    assert [one.timestamp for one in await handled_by(mq, "orders")] == [original.timestamp]
+
+
+async def test_retention_of_the_retry_topic_counts_from_the_retry(mq):
+    await mq.topics.create("orders")
+    await mq.topics.create(retry_topic("orders", "billing"), retention_ms="5m")
+    await mq.publish("orders", b"1", key="a", timestamp=1)
+    letters = await reject_all(mq, "orders")
+    assert await letters.retry() == (1, 0)
+    await asyncio.sleep(60)
+    assert len(await handled_by(mq, "orders")) == 1

@@ -6,11 +6,12 @@ Only that group reads the copy. In the source topic, it would replace the newest
 from corgi.base.errors import CorgiError
 from corgi.base.jobs import dead_letters as letters
 from corgi.base.topics.part_names import retry_topic
+from corgi.base.topics.setting_values import UNLIMITED
 from corgi.client.admin.letter_copies import smallest_batch
 from corgi.client.consume.dead_letters import DeadLetterWriter, number_in, publish_batch
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.transport.requests import ask_for
+from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
@@ -41,14 +42,18 @@ class PlainRetries:
     async def publish(self, original: Message[bytes], letter: Message[bytes], partition: int, dedup_id: bytes) -> bool:
         """Store a record for a first attempt of the letter's message. Return False if it is too large.
 
-        It has the present time, so that retention does not delete it before a consumer has read it.
+        It keeps the message's timestamp, by which a handler may order it and a replay verifies its next letter.
+        If the retry topic has a retention time, it gets the present time, so that it is not deleted unread.
         """
         place = number_in(letter, letters.PARTITION), number_in(letter, letters.OFFSET)
         headers = [header for header in original.headers if header[0] != letters.UNVERIFIED]
-        content = original.key, original.value, headers, int(self._shell.wall() * 1000)
+        content = original.key, original.value, headers, original.timestamp
         fields = letters.letter(content, letters.Origin(self._source.name, *place), 1, REASON)
         result = await self._writer.place(Message(self._source.name, partition), self._topic, fields)
-        if (batch := smallest_batch(result.fields, result.batch_bytes_max)) is None:
+        key, value, placed_headers, timestamp = result.fields
+        if (await route_of(self._shell, self._topic)).info.settings.retention_ms != UNLIMITED:
+            timestamp = int(self._shell.wall() * 1000)
+        if (batch := smallest_batch((key, value, placed_headers, timestamp), result.batch_bytes_max)) is None:
             return False
         await publish_batch(self._shell, result.topic, result.partition, result.group, batch, dedup_id)
         return True
