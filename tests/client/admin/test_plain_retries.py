@@ -5,18 +5,26 @@ import asyncio
 import pytest
 from tests.client.consume.runner_variants import MemoryStore
 
+import corgi
 from corgi.base.topics.part_names import retry_topic
 from corgi.client.admin.dead_letters import DeadLetters
 from waiting import eventually
 
 pytestmark = pytest.mark.long
 
+WAYS = {
+    "key": {},
+    "partition": {"order": "partition"},
+    "slices": {"sharing": "key"},
+    "exactly once": {"semantics": "exactly_once"},
+}
 
-async def reject_all(mq, topic, group="billing"):
+
+async def reject_all(mq, topic, group="billing", **options):
     async def reject(message):
         message.reject("declined")
 
-    await mq.run(reject, topic, group=group, until_idle=True)
+    await mq.run(reject, topic, group=group, until_idle=True, **options)
     return mq.dead_letters(topic, group=group)
 
 
@@ -149,3 +157,62 @@ async def test_retention_of_the_retry_topic_counts_from_the_retry(mq):
     assert await letters.retry() == (1, 0)
     await asyncio.sleep(60)
     assert len(await handled_by(mq, "orders")) == 1
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("way", ["key", "partition", "slices", "exactly once", "batches", "database"])
+async def test_retried_letter_never_overlaps_its_key(mq, virtual_cluster, way, workers):
+    """Workers join while letters are retried beside a backlog of their keys."""
+    keys, running, overlaps, seen, stop = list(map(str, range(6))), set(), [], [], asyncio.Event()
+    await mq.topics.create("orders", partitions=3)
+    await mq.publish_many("orders", [(key, "old") for key in keys * 3])
+    letters = await reject_all(mq, "orders", **WAYS.get(way, {}))
+    await mq.publish_many("orders", [(key, "new") for key in keys * 12])
+
+    async def handle(*messages):
+        own = {message.key for message in messages}
+        overlaps.extend(own & running)
+        running.update(own)
+        await asyncio.sleep(0.7)
+        running.difference_update(own)
+        seen.extend([message.value for message in messages if message.topic != "orders" or message.value == b"new"])
+
+    async def work(store):
+        async with corgi.connect(virtual_cluster.servers) as own:
+            run = {"group": "billing", "stop": stop}
+            if way == "database":
+                return await own.run_in(store, "orders", batch=1, **run)
+            if way == "batches":
+                return await own.run_batches(lambda batch: handle(*batch), "orders", batch=2, **run)
+            return await own.run(handle, "orders", **run, **WAYS[way])
+
+    store = MemoryStore({}, handle, 4)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(work(store))
+        await asyncio.sleep(1)
+        assert await letters.retry() == (18, 0)
+        for _ in range(1, workers):
+            await asyncio.sleep(2.5)
+            tasks.create_task(work(store))
+        await eventually(lambda: len(seen) >= 15 * len(keys))
+        stop.set()
+    assert (overlaps, seen.count(b"old"), seen.count(b"new")) == ([], 18, 72)
+
+
+async def test_retried_letter_runs_during_the_backoff_of_its_key(mq):
+    await mq.topics.create("orders")
+    await mq.publish("orders", b"create", key="a")
+    letters, applied = await reject_all(mq, "orders"), []
+    await mq.publish("orders", b"change", key="a")
+
+    async def handle(message):
+        if message.value == b"change" and not applied:
+            raise LookupError
+        applied.append(message.value)
+
+    run = asyncio.create_task(mq.run(handle, "orders", group="billing", backoff="1m", until_idle=True))
+    await asyncio.sleep(5)
+    assert await letters.retry() == (1, 0)
+    await asyncio.sleep(10)
+    assert applied == [b"create"]
+    assert (await run).handled == 2

@@ -6,7 +6,7 @@ or two per unit and per member, and runs in steps of bounded length.
 """
 
 import heapq
-from collections.abc import Collection, Generator, Iterable, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from itertools import groupby, islice
 from operator import itemgetter
 
@@ -99,6 +99,27 @@ def assigning(
     while (yield from _even_out(takers, held, load)):
         pass
     return {unit: member for member, topics in held.items() for some in topics.values() for unit in some}
+
+
+def assigning_with_retries(
+    subscriptions: Subscriptions, units: Sequence[Unit], owners: Mapping[Unit, str], sources: Mapping[TopicId, TopicId]
+) -> Generator[None, None, dict[Unit, str]]:
+    """Like ``assigning``, but a unit of a retry topic goes to the member that gets the same unit of its source.
+
+    ``sources`` maps the retry topics to their source topics. That member can keep a retried message apart from the
+    newer ones of its key. If it does not read the retry topic, another member gets the unit.
+    """
+    target = yield from assigning(subscriptions, [unit for unit in units if unit[0] not in sources], owners)
+    others = []
+    for work, unit in enumerate([unit for unit in units if unit[0] in sources], start=1):
+        if not work % STEP:
+            yield
+        member = target.get((sources[unit[0]], *unit[1:]))
+        if member is not None and unit[0] in subscriptions[member]:
+            target[unit] = member
+        else:
+            others.append(unit)
+    return target | (yield from assigning(subscriptions, others, owners)) if others else target
 
 
 def assigning_ranges(

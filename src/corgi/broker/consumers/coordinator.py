@@ -466,7 +466,12 @@ class Coordinator(Service):
             self._host.driver.spawn(self._query_units(term, group, key))
         if group.units_of == key:
             group.planned_at = self._host.clock.now()
-            group.plan(subscriptions)
+            group.plan(subscriptions, self._sources_of_retries(group.name, wanted))
+
+    def _sources_of_retries(self, group: str, topics: Collection[TopicId]) -> dict[TopicId, TopicId]:
+        sources = filter(None, map(self._topics.by_id.get, topics))
+        pairs = [(self._topics.get(retry_topic(source.name, group)), source.topic) for source in sources]
+        return {retries.topic: source for retries, source in pairs if retries is not None}
 
     def _subscriptions(self, group: ConsumerGroup) -> dict[str, frozenset[TopicId]]:
         topics = self._topics

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.consumers.assignment import ASSIGNORS, RANGE, STEP, Unit, assigning, assigning_ranges
+from corgi.broker.consumers.assignment import ASSIGNORS, RANGE, STEP, Unit, assigning_ranges, assigning_with_retries
 from corgi.broker.consumers.first_partitions import FirstPartitions
 from corgi.broker.consumers.member_epochs import MemberEpochs
 from corgi.broker.consumers.record_sizes import REFERENCE_BYTES, MemberSize, RecordSize, record_bytes_max
@@ -404,10 +404,15 @@ class ConsumerGroup:
         self.units_again_at = float("inf")
         self.stale = True
 
-    def plan(self, subscriptions: Mapping[str, frozenset[TopicId]]) -> None:
-        """Start or restart computing the target assignment. ``subscriptions`` covers all members."""
+    def plan(
+        self, subscriptions: Mapping[str, frozenset[TopicId]], sources: Mapping[TopicId, TopicId] = frozendict()
+    ) -> None:
+        """Start or restart computing the target assignment.
+
+        ``subscriptions`` covers all members, and ``sources`` maps the group's retry topics to their source topics.
+        """
         self.stale = False
-        self._planning = self._plan(subscriptions)
+        self._planning = self._plan(subscriptions, sources)
 
     def plan_step(self) -> bool:
         """Run one step of the plan. Return False after the last one."""
@@ -420,7 +425,9 @@ class ConsumerGroup:
             self._to_check = dict.fromkeys(self.units)
         return self.planning
 
-    def _plan(self, subscriptions: Mapping[str, frozenset[TopicId]]) -> Generator[None, None, dict[Unit, str]]:
+    def _plan(
+        self, subscriptions: Mapping[str, frozenset[TopicId]], sources: Mapping[TopicId, TopicId]
+    ) -> Generator[None, None, dict[Unit, str]]:
         """Compute the target assignment in steps.
 
         Owners may change between steps, so all units are checked afterwards. Any other change marks the plan ``stale``,
@@ -444,7 +451,7 @@ class ConsumerGroup:
             instances = {name: member.stored.instance for name, member in self.members.items()}
             ranges = yield from assigning_ranges(living, found, instances)
             return {unit: ranges[unit] for unit in ready if unit in ranges}
-        return (yield from assigning(living, ready, owners))
+        return (yield from assigning_with_retries(living, ready, owners, sources))
 
     def transfers(self, now: float) -> list[Transfer]:
         """Return the transfers to submit now. Each stays in ``transferring`` until ``transferred`` is called."""

@@ -26,7 +26,15 @@ from corgi.broker.consumers.started_groups import StartedGroups
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.consumers.waiting import waiting_query
 from corgi.broker.delays.debouncing import Debouncing
-from corgi.broker.delays.deduplication import FIRSTS, HOLDER, PUBLISHED, REFUSING, UNIQUE_JOB, Deduplication
+from corgi.broker.delays.deduplication import (
+    FIRSTS,
+    HOLDER,
+    PUBLISHED,
+    REFUSING,
+    UNIQUE_FIRST,
+    UNIQUE_JOB,
+    Deduplication,
+)
 from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.replanning import Replanning
@@ -165,6 +173,7 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     REFUSING,
     FIRSTS,
     HOLDER,
+    UNIQUE_FIRST,
     UNIQUE_JOB,
     SCHEDULES,
     SCHEDULE_COPIES,

@@ -4,7 +4,7 @@ Invariant: at most one item per key is running, and items start in arrival order
 """
 
 from collections import deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import islice
 
 
@@ -64,6 +64,10 @@ class Lanes[T]:
                 queue.clear()
         self.waiting = 0
         return found
+
+    def __iter__(self) -> Iterator[Hashable]:
+        """Yield the keys with a running item."""
+        return iter(self._lanes)
 
     def __len__(self) -> int:
         """Return the number of keys with a running item."""

@@ -126,8 +126,10 @@ class DatabaseSource:
         self._backlogs: dict[AssignedUnit, _Backlog] = {}
         self._started: dict[tuple[str, int], _Backlog] = {}  # from its start until transact()
         self._rotation: deque[_Backlog] = deque()
+        self._yielding: list[_Backlog] = []  # those that wait for the other unit of their pair (``retry_units``)
         self._recoveries: set[asyncio.Task[None]] = set()
         self._member = GroupMember(shell, options, self, None, self._find_offset)
+        self._member.retry_units.are_ordered = True
         self._suspects = CrashSuspects(shell, self._member)
         self._idle_checks = start_task(self._check_idle_partitions(), loop=shell.loop)
 
@@ -178,10 +180,16 @@ class DatabaseSource:
 
     def _take(self) -> UnitMessage | None:
         self._read()
+        self._rotation.extendleft(self._yielding)
+        self._yielding.clear()
         while self._rotation:
             backlog = self._rotation.popleft()
             unit, queue = backlog.unit, backlog.queue
             if self._backlogs.get(unit) is not backlog:
+                continue
+            pairs = self._member.retry_units
+            if not pairs.may_run(unit) or ((partner := pairs.partner_of(unit)) is not None and partner.running):
+                self._yielding.append(backlog)
                 continue
             if has_crashed(queue[0]):
                 backlog.batch_size = 1

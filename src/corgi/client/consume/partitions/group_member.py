@@ -22,6 +22,7 @@ from corgi.client.consume.partitions.committer import Committer
 from corgi.client.consume.partitions.heartbeat_keeper import HeartbeatKeeper
 from corgi.client.consume.partitions.idle_warnings import warn_while_idle
 from corgi.client.consume.partitions.pending_results import until_stored
+from corgi.client.consume.partitions.retry_units import RetryUnits
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.partitions.stored_pages import read_table
 from corgi.client.consume.partitions.streams import Streams
@@ -93,6 +94,7 @@ class GroupMember:
         self.options = options
         self.error: CorgiError | None = None
         self.units: dict[Unit, AssignedUnit] = {}
+        self.retry_units = RetryUnits(self.units, lambda: self.options)
         self.handovers = 0
         self.lost_units = 0
         self._shell = shell
@@ -373,6 +375,8 @@ class GroupMember:
             fresh.notes, fresh.table = notes, unit.table
         self.units[key] = fresh
         self.streams.detach(unit)
+        if (partner := self.retry_units.partner_of(fresh)) is not None:
+            self._shell.loop.call_soon(self._check_drained, partner)
         self._begin_later(fresh, self.start_offsets.read(fresh, self.membership.member))
 
     def refused(self, unit: AssignedUnit, error: CorgiError) -> None:
@@ -474,6 +478,8 @@ class GroupMember:
             unit.reset = True
             self.committer.touch(unit, now=True)
         self.streams.attach(unit)
+        if self.retry_units.partner_of(unit) is not None:
+            self._listener.notify()
 
     async def _with_table(self, unit: AssignedUnit, found: StartOffset) -> StartOffset:
         await read_table(self._shell, self.options.member.group, unit)
@@ -512,6 +518,11 @@ class GroupMember:
 
     def _check_drained(self, unit: AssignedUnit) -> None:
         self._progressed.set()
+        partner = self.retry_units.partner_of(unit)
+        if partner is not None and self.retry_units.is_retry(unit):
+            self._check_drained(partner)
+        elif partner is not None and (partner.running or not self.committer.idle(partner)):
+            return
         if unit.state is not UnitState.DRAINING or unit.running or not self.committer.idle(unit):
             return
         if unit in self._revoked:
@@ -542,6 +553,8 @@ class GroupMember:
         self.streams.detach(unit)
         self.committer.forget(unit)
         unit.end()
+        if (partner := self.retry_units.partner_of(unit)) is not None:
+            self._shell.loop.call_soon(self._check_drained, partner)
         if not notified:
             self._listener.dropped(unit)
         self._progressed.set()

@@ -37,6 +37,7 @@ from corgi.client.consume.result_batches import Result
 from corgi.client.consume.source import NoListener, SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
+lazy from corgi.client.consume.partitions.key_turns import KeyTurns
 
 READY_LOW = 256  # a unit with fewer ready messages decodes another batch
 LOOKAHEAD = 4_000  # messages that are decoded beyond a batch, in search of further lanes
@@ -74,7 +75,9 @@ class PartitionSource:
         self._may_have_more = True
         self._acks_until_recheck = 0  # 0 unless reading has stopped at the limit of unsettled messages
         self._closing = False
+        self._turns: KeyTurns | None = None  # from the first retried dead letter on
         self.member = GroupMember(shell, options, self, settler)
+        self.member.retry_units.are_ordered = self._by_key or self._by_partition
         self.suspects = CrashSuspects(shell, self.member)
 
     def follow(self, routes: Sequence[TopicRoute]) -> None:
@@ -128,7 +131,19 @@ class PartitionSource:
         rotation = self.rotation
         if self._may_have_more or (self._acks_until_recheck and not rotation):
             self._read()
+        if self._turns is not None:
+            self._await_turns(self._turns)
         return self._start_next() if rotation else None
+
+    def _await_turns(self, turns: KeyTurns) -> None:
+        """Set the next ready messages aside until one has its turn."""
+        rotation = self.rotation
+        while rotation and not turns.has_turn(rotation[0].ready[0]):
+            rotation[0].ready.popleft()
+            if not rotation[0].ready:
+                rotation.popleft()
+            if not rotation and self._may_have_more:
+                self._shell.loop.call_soon(self.listener.notify)
 
     def _start_next(self) -> UnitMessage:
         rotation = self.rotation
@@ -164,6 +179,10 @@ class PartitionSource:
     def take_batch(self, limit: int, *, followers: bool) -> list[UnitMessage]:
         batch: list[UnitMessage] = []
         while self.rotation and len(batch) < limit:
+            if self._turns is not None:
+                self._await_turns(self._turns)
+                if not self.rotation:
+                    break
             head = self.rotation[0].ready[0]
             alone = runs_alone(head, self._failures.policy) or has_crashed(head)
             if alone and batch:
@@ -195,7 +214,7 @@ class PartitionSource:
             unit.batched.remove(message.offset)
         else:
             self._make_next(message)
-        self._stopped_running(unit)
+        self._stopped_running(message)
 
     def holds(self, message: UnitMessage) -> bool:
         return is_held(message)
@@ -224,7 +243,7 @@ class PartitionSource:
         is_failing = delay_s * message.attempt >= FAILING_S or unit.parked.was_head(message.offset, message.key)
         message.attempt += 1
         self._retry(message, delay_s, is_failing=is_failing)
-        self._stopped_running(unit)
+        self._stopped_running(message)
 
     async def commit(
         self, message: UnitMessage, results: Sequence[Result], failure: FailedAttempt | None = None
@@ -253,6 +272,8 @@ class PartitionSource:
 
     def notify(self) -> None:
         self._may_have_more = True
+        if self._turns is not None:
+            self._offer_turns(self._turns)
         self.listener.notify()
 
     def drained(self, unit: AssignedUnit) -> None:
@@ -260,6 +281,10 @@ class PartitionSource:
         if unit.ready:
             self.rotation.remove(unit)
         unstarted = [*unit.ready, *unit.lanes.take_waiting(), *unit.handed]
+        if self._turns is not None:
+            unstarted += self._turns.take_waiting(unit)
+            for message in unit.ready:
+                self._turns.end(message)
         unit.ready.clear()
         self._to_rewind.discard(unit)
         if self._in_log_order:  # an iterator's application may never settle them
@@ -276,6 +301,8 @@ class PartitionSource:
     def dropped(self, unit: AssignedUnit) -> None:
         self.suspects.end_all(unit)
         self.drained(unit)
+        if self._turns is not None:
+            self._turns.forget(unit)
         self._failures.refresh_topics()
         self.listener.revoked(unit)
 
@@ -313,6 +340,8 @@ class PartitionSource:
                 return
             self._may_have_more = True
             if messages[0].topic in self.member.options.optional:
+                if self._turns is None and self.member.retry_units.are_ordered:
+                    self._begin_turns()
                 messages = [message for message in messages if self._is_due(message)]
             if self._at_most_once:
                 self._uncommitted += len(messages)
@@ -386,6 +415,8 @@ class PartitionSource:
         if message.offset in unit.failing:
             self._end_failing(message, unit)
         unit.running -= 1
+        if self._turns is not None:
+            self._end_turn(self._turns, message)
         if unit.state is not UnitState.ACTIVE or self._to_rewind:
             self.continue_if_idle(unit)
             if not unit.may_begin():
@@ -426,9 +457,27 @@ class PartitionSource:
         unit = head.held
         return unit.lanes.queued(self._lane(head))
 
-    def _stopped_running(self, unit: AssignedUnit) -> None:
-        unit.running -= 1
-        self.continue_if_idle(unit)
+    def _stopped_running(self, message: UnitMessage) -> None:
+        message.held.running -= 1
+        if self._turns is not None:
+            self._end_turn(self._turns, message)
+        self.continue_if_idle(message.held)
+
+    def _begin_turns(self) -> None:
+        self._turns = KeyTurns(self.member.retry_units, self._lane)
+        for unit in self.member.units.values():
+            backing_off = {one.key for offset, one in unit.failing.items() if offset in self._retries.get(unit, ())}
+            self._turns.assume_running(unit, set(unit.lanes) - backing_off if unit.may_begin() or unit.running else ())
+
+    def _end_turn(self, turns: KeyTurns, message: UnitMessage) -> None:
+        turns.end(message)
+        self._offer_turns(turns)
+        if self.member.retry_units.is_retry(message.held):
+            self.member.committer.touch(message.held)  # its source unit may wait for that commit
+
+    def _offer_turns(self, turns: KeyTurns) -> None:
+        for message in reversed(turns.take_due()):
+            self._make_next(message)
 
     def _schedule(self, message: UnitMessage, delay_s: float) -> None:
         if message.held.may_begin():
