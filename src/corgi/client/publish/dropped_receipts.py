@@ -22,7 +22,7 @@ from math import inf
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.support.formatting import plural
 lazy from corgi.client.core.batch import Outcome
-lazy from corgi.client.publish.receipts import PendingReceipt
+lazy from corgi.client.publish.receipts import PendingReceipt, witness_of
 lazy from corgi.client.transport.shell import Shell
 
 COLLECTION_INTERVAL_S = 1.0  # the least time between a client's garbage collections for failed messages
@@ -159,7 +159,7 @@ class Ledger:
             self._has_new_failures = True
             for receipt in receipts:
                 self._held_failures.add((outcome, receipt._index))
-                weakref.finalize(receipt, self._note_dropped, outcome, receipt._index)
+                weakref.finalize(witness_of(receipt), self._note_dropped, outcome, receipt._index)
         receipts.clear()
 
     def _note_dropped(self, outcome: Outcome, index: int) -> None:
@@ -202,13 +202,13 @@ class _Failures:
 
 
 def _take_held(receipts: list[PendingReceipt]) -> list[PendingReceipt]:
-    """Remove and return the receipts that something besides this list holds. Copies stand in for the others."""
-    known = [(weakref.ref(one), one._outcome, one._index) for one in receipts]
+    """Replace the receipts by copies. Remove and return those whose originals something else holds."""
+    known = [(weakref.ref(witness_of(one)), one._outcome, one._index) for one in receipts]
     receipts.clear()
     held = []
     for reference, outcome, index in known:
-        if (receipt := reference()) is None:
+        if (witness := reference()) is None:
             receipts.append(PendingReceipt(outcome, index))
         else:
-            held.append(receipt)
+            held.append(PendingReceipt(outcome, index, witness))
     return held

@@ -38,22 +38,30 @@ def _future_of(outcome: Outcome) -> asyncio.Future[None]:
     return future
 
 
-class PendingReceipt(msgspec.Struct, frozen=True, eq=False, weakref=True):  # a struct, as one is created per message
+class _Witness:
+    """An object that only a receipt holds. A weak reference to the receipt itself would make every one costlier."""
+
+    __slots__ = ("__weakref__",)
+
+
+class PendingReceipt(msgspec.Struct, eq=False, gc=False):  # a struct, as one is created per message
     """A message in flight. Await it, any number of times, to get its `Receipt` or raise its `CorgiError`."""
 
     _outcome: Outcome
     _index: int
+    _witness: _Witness | None = None
 
     def __await__(self) -> Generator[Any, None, Receipt]:
-        if not self._outcome.done:
+        outcome = self._outcome
+        if not outcome.done:
             try:
-                yield from _future_of(self._outcome)
+                yield from _future_of(outcome)
             except asyncio.CancelledError as cancellation:
                 cancellation.add_note(CANCELLED_IN_DOUBT)
                 raise
-        if self._outcome.error is not None:
-            self._outcome.errors_read.add(self._index)
-        return receipt_of(self._outcome, self._index)
+        if outcome.error is not None:
+            outcome.errors_read.add(self._index)
+        return receipt_of(outcome, self._index)
 
     @property
     def done(self) -> bool:
@@ -76,6 +84,13 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, weakref=True):  # a 
     def __repr__(self) -> str:
         state = "pending" if not self._outcome.done else repr(self._outcome.error or self.result())
         return f"<PendingReceipt {self._outcome.topic}/{self._outcome.partition} {state}>"
+
+
+def witness_of(receipt: PendingReceipt) -> _Witness:
+    """Return an object that can be referred to weakly, and that lives exactly as long as the receipt."""
+    if receipt._witness is None:
+        receipt._witness = _Witness()
+    return receipt._witness
 
 
 class Outcomes(Sequence["Receipt | CorgiError"]):
