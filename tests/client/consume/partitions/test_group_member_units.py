@@ -13,6 +13,7 @@ from corgi.base.ids import TopicId
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.partitions.committer import Committer
 from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.partitions.retry_units import RetryUnits
 from corgi.client.consume.partitions.start_offsets import StartOffset
 from corgi.client.consume.partitions.units import AssignedUnit, UnitState
 from corgi.wire.group_messages import Assigned, Unit
@@ -42,6 +43,7 @@ def test_draining_unit_is_released_when_its_last_commit_is_refused(
     unit.begin(0)
     unit.state = UnitState.DRAINING
     member.units = {key: unit}
+    member.retry_units = RetryUnits(member.units, lambda: member.options)
     member.lost_units = 0
     member.membership = cast(Any, SimpleNamespace(released=lambda key: told.append(("released", key))))
     member.committer = cast(Any, SimpleNamespace(forget=lambda unit: told.append(("forgotten", unit.key))))
