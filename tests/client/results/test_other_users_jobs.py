@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import corgi
+from corgi.broker.delays import debouncing
 from corgi.client.job_ids import parse_id
 from corgi.client.results.outbox_jobs import located_id
 from corgi.client.results.snapshots import send_or_refuse
@@ -152,6 +153,14 @@ async def test_each_user_has_its_own_burst(users, key):
         await users.worker.jobs.run_now(timer.id, group="workers")
     await users.worker.run(lambda job: job.value, TOPIC, group="workers", until_idle=True)
     assert [await job.result(PATIENCE_S) for job in jobs] == [b"shop 2", b"partner 2"] * 2
+
+
+async def test_burst_from_before_the_upgrade_continues(users, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(debouncing, "recorded_submitter", lambda *_: b"")
+        await users.shop.submit(TOPIC, b"old", key="ada", debounce="1h")
+    await users.shop.submit(TOPIC, b"new", key="ada", debounce="1h")
+    assert len((await users.worker.timers.list(TOPIC)).next) == 1
 
 
 async def test_cancelling_by_name_ends_every_burst(users):

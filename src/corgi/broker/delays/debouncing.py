@@ -5,7 +5,8 @@ so every submitter's ID leads to the one outcome. The command's guard names the 
 that has fired meanwhile, and the submit then starts the next job.
 
 Each user has its own bursts, or one would get the result of another's value. While the timer with the name and the key
-is another user's, a burst takes a **personal** timer with that name, and keeps it.
+is another user's, a burst takes a **personal** timer with that name, and keeps it. A burst without a submitter, such
+as one from before feature level 12, is open to all.
 
 Invariant: a deduplication entry for the request is part of the command, so a late copy changes nothing.
 """
@@ -125,7 +126,7 @@ class Debouncing(Service):
         date_ms = required(self._host.timekeeper.date_ms())
         key = personal if self._holder(home, personal) else shared
         burst = await self._burst_of(home, holder := self._holder(home, key))
-        if key == shared and burst is not None and burst.submitter != submitter:
+        if key == shared and burst is not None and burst.submitter not in (b"", submitter):
             key, holder, burst = personal, None, None
         token, since_ms, _ = burst or _Burst(message.token, date_ms, submitter)
         due_ms = date_ms + message.delay_ms
