@@ -9,6 +9,7 @@ from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_work
 
 import corgi
 from corgi.base.limits import KIB
+from corgi.broker.storage.space_use import SpaceUse
 from corgi.client.admin import disk_findings
 from corgi.contrib.jobs import Connection
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
@@ -97,7 +98,8 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
     await mq.topics.create("others", **SETTLED)
     await fill(lambda _: mq.publish("jobs", JOB))
     headers = follow_up_headers("jobs/0@0", topic)
-    assert await fill(lambda _: mq.publish(topic, JOB, headers=headers, **options)) >= 5
+    assert await fill(lambda _: mq.publish(topic, JOB, headers=headers, **options)) > 0
+    assert min(node.disk_space.admitted for node in nodes(virtual_cluster)) == SpaceUse.RESULT  # they took their part
     run_worker(mq.publish(topic, JOB, headers=headers, timeout="1h", **options))
     store = ResultStore("states", 60, follows=True)
     assert await fill(lambda _: store.put(mq, "task", JOB)) > 5

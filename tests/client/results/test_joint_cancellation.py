@@ -69,7 +69,7 @@ async def test_each_caller_gets_its_own_answer(virtual_cluster, mq):
     jobs = await submitted(mq)
     await jobs[20].cancel()
     address = jobs[21]._located
-    impostor = SubmittedJob(jobs[21]._watch, address._replace(query=replace(address.query, token=b"0" * 24)), bytes)
+    impostor = SubmittedJob(jobs[21]._watch, address._replace(query=replace(address.query, token=b"1" * 24)), bytes)
     answers = await cancel_all([*jobs[:21], impostor, *jobs[22:], jobs[30]])
     assert answers[30] != answers.pop()
     assert [n for n, answer in enumerate(answers) if not answer and n != 30] == [20, 21]
