@@ -12,7 +12,7 @@ MINUTES ?= 55
 RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 --module-times=build/module-times/$@.txt
 # The long modules that `make eager` runs: flows, gathered publishes and handlers start the most tasks.
 EAGER_LONG = $(addprefix tests/client/,app/test_app_steps.py app/test_step_branches.py publish/test_gathering.py \
-	publish/test_dedup_and_schedules.py publish/test_dropped_receipts.py consume/test_consuming.py consume/test_default_behaviour.py worker/test_worker_runs.py)
+	publish/test_dedup_and_schedules.py publish/test_dropped_receipts.py consume/test_default_behaviour.py worker/test_worker_runs.py)
 # The same order of sets in every run. Only a campaign varies it.
 test check fast long eager integration coverage: export PYTHONHASHSEED = 1
 # Each worker and each node that tests start would compile every module again.

@@ -17,7 +17,7 @@ from corgi.cli.help import errors as errors_command
 from corgi.cli.main import COMMANDS, main
 from waiting import PATIENCE_S
 
-pytestmark = [pytest.mark.long, pytest.mark.real_processes]
+pytestmark = pytest.mark.real_processes
 
 
 def corgi(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

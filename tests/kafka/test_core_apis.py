@@ -18,9 +18,6 @@ from corgi.broker.kafka.context import LISTED_DEAD_S
 from corgi.broker.kafka.table import APIS
 from one_node import START_MS
 
-pytestmark = pytest.mark.long
-
-
 PRODUCE, FETCH, LIST_OFFSETS, METADATA, API_VERSIONS, INIT_PRODUCER_ID = 0, 1, 2, 3, 18, 22
 
 

@@ -11,9 +11,6 @@ from corgi.core.log.record import BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, decod
 from corgi.core.log.writer import BATCH_BYTES_MAX, LAZY_BYTES_MAX, LAZY_SYNC_S, WriteBatch
 from effort import cases
 
-pytestmark = pytest.mark.long
-
-
 SECTOR = 512
 SURE, FLEETING = 1, 2  # groups
 

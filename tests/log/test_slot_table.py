@@ -12,8 +12,6 @@ from corgi.core.log.slots import SlotTable
 from corgi.core.log.space import Space
 from effort import cases
 
-pytestmark = pytest.mark.long
-
 
 @given(st.lists(st.tuples(st.integers(1, 300), st.integers(-1, 2**62), st.integers(0, 2**32 - 1))))
 def test_a_table_is_a_dict_of_slots(puts: list[tuple[int, int, int]]) -> None:

@@ -44,9 +44,6 @@ from corgi.wire.receiver import Scratch
 from corgi.wire.trace_messages import ReadEvents
 from waiting import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.long
-
-
 ONE_BATCH = ((TopicId(16), 0, 61),)
 BATCH = b"b" * 61
 
@@ -239,6 +236,7 @@ async def test_pipelining_client_gets_back_pressure(port: Port) -> None:
     await modest.close()
 
 
+@pytest.mark.long
 async def test_node_without_a_majority_reads_more_up_to_a_higher_limit(port: Port) -> None:
     limit = net.OUTAGE_FACTOR * CLIENT_PENDING_BYTES // MIB
     port.listener.lacks_majority = lambda: True

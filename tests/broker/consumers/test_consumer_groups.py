@@ -22,8 +22,6 @@ from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from one_node import Client, OneNode, a_batch
 
-pytestmark = pytest.mark.long
-
 
 class Consumer:
     """A member that behaves like the SDK. It takes its assignment and, unless ``slow``, releases units at once."""

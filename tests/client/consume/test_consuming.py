@@ -18,8 +18,6 @@ from corgi.client.consume.partitions import streams
 from corgi.client.transport import shell
 from waiting import eventually
 
-pytestmark = pytest.mark.long
-
 
 async def test_run_handles_each_message_once_and_the_next_run_resumes(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 500)
