@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from corgi import Verdict
-from corgi.base.errors import CorgiError
+from corgi.base.errors import IN_DOUBT_CODES, CorgiError
 from corgi.client.blocking.corgi import Corgi, connect
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
@@ -43,6 +43,12 @@ def publish(mq: Corgi, times: int) -> str:
     return ""
 
 
+def fill(mq: Corgi) -> None:
+    """Publish until a message is refused. If a leader changes as the disks fill, the one before it ends in doubt."""
+    code = publish(mq, 1000)
+    assert (publish(mq, 1000) if code in IN_DOUBT_CODES else code) == "disk-full"
+
+
 def full_nodes(mq: Corgi) -> int:
     return sum(bool(reply.counters["disk_full"]) for reply in mq.status())
 
@@ -53,7 +59,7 @@ def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None
         connect(cluster.native, publish_timeout="2s") as mq,
     ):
         mq.topics.create("t", partitions=2)
-        assert publish(mq, 1000) == "disk-full"
+        fill(mq)
         eventually_sync(lambda: full_nodes(mq) >= 2)  # the third node may have free space left that it cannot use
         assert publish(mq, 1) == "disk-full"
         mq.topics.describe("t")
@@ -82,7 +88,7 @@ def test_an_operator_follows_the_guide_on_a_full_file_system(disk: Path) -> None
         mq.topics.create("jobs", queues=True, partitions=1)
         for key in "abc":
             mq.publish("jobs", b"job", key=key)
-        assert publish(mq, 1000) == "disk-full"
+        fill(mq)
         jobs = mq.leases.receive("jobs", group="workers", wait=PATIENCE_S, lease="1h")
         verdicts = [Verdict(job.receipt, "retry" if number else "reject") for number, job in enumerate(jobs)]
         assert not any(mq.leases.settle("jobs", verdicts))
