@@ -252,6 +252,8 @@ async def test_backup_has_both_passwords(tmp_path):
             await mq.users.set_password("app", "new", keep_old=True)
         await command("backup", tmp_path / "backup", "--cluster", cluster.native)
         await restore(cluster, tmp_path / "backup")
+        async with connect() as mq:
+            await mq.tokens.confirm()
         for password in ("old", "new"):
             async with connect(user="app", password=password) as mq:
                 assert (await mq.whoami()).user == "app"
