@@ -131,7 +131,7 @@ async def test_mistyped_id_is_not_found(mq):
     job, delayed = await mq.submit("orders", b""), await mq.submit("orders", b"", delay="1d")
     timer = delayed.id.partition("~")[0]
     wrong = [job.id.replace("0@1", typo) for typo in ("0@0", "0@11", "1@1")]
-    wrong += [f"{job.id[:-24]}{'0' * 24}", f"{timer}00~{'0' * 24}~1"]
+    wrong += [f"{job.id[:-24]}{'1' * 24}", f"{timer}00~{'1' * 24}~1"]
     for id_ in wrong:
         assert await mq.job(id_).status() == corgi.JobStatus("not_found"), id_
         with pytest.raises(corgi.JobFailed, match="was not found"):

@@ -108,8 +108,8 @@ async def test_error_needs_the_token(virtual_cluster, is_trimmed):
     if is_trimmed:
         await trim(mq, job)
     assert (await job.status()).error == "Rejected: no such image"
-    assert await mq.job(f"{TOPIC}/0@0~{'0' * 24}").status() == corgi.JobStatus("not_found")
-    assert (await mq.job(f"{TOPIC}/0@1~{'0' * 24}").status()).error == ""
+    assert await mq.job(f"{TOPIC}/0@0~{'1' * 24}").status() == corgi.JobStatus("not_found")
+    assert (await mq.job(f"{TOPIC}/0@1~{'1' * 24}").status()).error == ""
 
 
 async def test_deferred_check_of_timers_wakes_the_caller(virtual_cluster, monkeypatch):

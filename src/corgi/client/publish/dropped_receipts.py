@@ -20,7 +20,7 @@ from functools import partial
 from math import inf
 
 from corgi.base.errors import CorgiError, write_error
-from corgi.base.support.formatting import plural
+lazy from corgi.base.support.formatting import plural
 lazy from corgi.client.core.batch import Outcome
 lazy from corgi.client.publish.receipts import PendingReceipt, witness_of
 lazy from corgi.client.transport.shell import Shell
