@@ -427,6 +427,10 @@ class InvalidCall(Step):
     def draw(cls, chance, state, run):
         return cls(pick(chance, dict(cls.errors)))
 
+    def applies(self, state):
+        """Otherwise a submit without a key is invalid for another reason too."""
+        return self.call != "debounce" or (state.has("keyless") and state.has("results"))
+
     def apply(self, state):
         return Refusal(dict(self.errors)[self.call])
 
