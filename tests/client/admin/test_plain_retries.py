@@ -216,3 +216,21 @@ async def test_retried_letter_runs_during_the_backoff_of_its_key(mq):
     await asyncio.sleep(10)
     assert applied == [b"create"]
     assert (await run).handled == 2
+
+
+async def test_at_most_once_keeps_messages_that_wait_for_their_turn(mq):
+    await mq.topics.create("orders")
+    await mq.publish_many("orders", [("a", b"old")] * 2)
+    letters, seen, stop = await reject_all(mq, "orders"), [], asyncio.Event()
+    await mq.publish_many("orders", [("a", b"new")] * 5)
+    assert await letters.retry() == (2, 0)
+
+    async def handle(message):
+        await asyncio.sleep(2)
+        seen.append(message.value)
+
+    run = asyncio.create_task(mq.run(handle, "orders", group="billing", semantics="at_most_once", stop=stop))
+    await asyncio.sleep(30)
+    stop.set()
+    await run
+    assert sorted(seen) == [b"new"] * 5 + [b"old"] * 2

@@ -477,7 +477,7 @@ class PartitionSource:
 
     def _offer_turns(self, turns: KeyTurns) -> None:
         for message in reversed(turns.take_due()):
-            self._make_next(message)
+            self._make_next(message, is_committed=self._at_most_once)
 
     def _schedule(self, message: UnitMessage, delay_s: float) -> None:
         if message.held.may_begin():
@@ -493,10 +493,10 @@ class PartitionSource:
             del self._retries[message.held]
         self._make_next(message)
 
-    def _make_next(self, message: UnitMessage) -> None:
-        """Make a message that has its lane the next one of its unit."""
+    def _make_next(self, message: UnitMessage, *, is_committed: bool = False) -> None:
+        """Make a message that has its lane the next one of its unit. One that ``is_committed`` is no longer held."""
         unit = message.held
-        if unit.may_begin() and is_held(message):
+        if unit.may_begin() and (is_held(message) or is_committed):
             if not unit.ready:
                 self.rotation.append(unit)
             unit.ready.appendleft(message)
