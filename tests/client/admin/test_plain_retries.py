@@ -234,3 +234,30 @@ async def test_at_most_once_keeps_messages_that_wait_for_their_turn(mq):
     stop.set()
     await run
     assert sorted(seen) == [b"new"] * 5 + [b"old"] * 2
+
+
+@pytest.mark.parametrize("options", [{}, {"order": "partition"}, {"semantics": "at_most_once"}])
+async def test_ordered_consumer_continues_the_retries_of_an_unordered_one(mq, options):
+    await mq.topics.create("orders")
+    await mq.publish_many("orders", [("a", b"1"), ("a", b"2")])
+    events = []
+
+    async def handle(message):
+        if message.attempt == 1:
+            message.retry(after="20s")
+            return
+        events.append("start")
+        await asyncio.sleep(1)
+        events.append("end")
+
+    async def run_for(duration_s, **own):
+        stop = asyncio.Event()
+        asyncio.get_running_loop().call_later(duration_s, stop.set)
+        await mq.run(handle, "orders", group="billing", stop=stop, **own)
+
+    await run_for(5, order="none")
+    await run_for(5, **options)
+    assert events == []
+    await run_for(20, **options)
+    await run_for(5, **options)
+    assert events == ["start", "end"] * 2

@@ -356,7 +356,7 @@ class PartitionSource:
         """Return whether a record of the retry topic is due, and schedule it if it is not."""
         wait_s = restore_retry(message, self._shell.wall())
         if wait_s > 0:
-            self._schedule(message, wait_s)
+            self._schedule(message, wait_s, is_new=self.member.retry_units.are_ordered or self._at_most_once)
         return wait_s <= 0
 
     def _park_all(self, *, at_limit: bool) -> bool:
@@ -479,19 +479,26 @@ class PartitionSource:
         for message in reversed(turns.take_due()):
             self._make_next(message, is_committed=self._at_most_once)
 
-    def _schedule(self, message: UnitMessage, delay_s: float) -> None:
+    def _schedule(self, message: UnitMessage, delay_s: float, *, is_new: bool = False) -> None:
+        """Start a message after a delay. One that ``is_new`` must then get its lane or its commit first."""
         if message.held.may_begin():
             timers = self._retries.setdefault(message.held, {})
             if message.offset in timers:  # an iterator has delivered it again after a seek
                 timers[message.offset].cancel()
-            timers[message.offset] = self._shell.loop.call_later(delay_s, self._resume, message)
+            timers[message.offset] = self._shell.loop.call_later(delay_s, self._resume, message, is_new)
 
-    def _resume(self, message: UnitMessage) -> None:
+    def _resume(self, message: UnitMessage, is_new: bool) -> None:
         timers = self._retries[message.held]
         del timers[message.offset]
         if not timers:
             del self._retries[message.held]
-        self._make_next(message)
+        if not is_new:
+            self._make_next(message)
+        elif self._at_most_once:
+            self._uncommitted += 1
+            self.member.commit_first([message])
+        else:
+            self._admit([message])
 
     def _make_next(self, message: UnitMessage, *, is_committed: bool = False) -> None:
         """Make a message that has its lane the next one of its unit. One that ``is_committed`` is no longer held."""
