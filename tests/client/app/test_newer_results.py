@@ -10,6 +10,8 @@ from app_support import app_of, until_state, working
 import corgi
 from corgi.base import levels
 from corgi.client.flows.replay import newer_results
+from corgi.client.transport.requests import ask_for
+from corgi.wire.declaration_messages import ListResultTypes, ListResultTypesReply
 
 Old = make_dataclass("Offer", [("price", int)])
 New = make_dataclass("Offer", [("price", int), ("discount", int, 0)])
@@ -82,6 +84,22 @@ async def test_result_from_below_level_12_never_counts_as_newer(virtual_cluster,
     async with working(second):
         await job.send("approval", True)
         assert await job.result() == 100
+
+
+async def test_worker_from_before_level_12_counts_as_older(virtual_cluster, monkeypatch):
+    (old, _), (new, _) = release(virtual_cluster, Old), release(virtual_cluster, New)
+    topic = f"{new.name}.quote"
+    monkeypatch.setattr(levels, "RESULT_TYPES", levels.NEWEST + 1)
+    async with working(old):
+        await asyncio.sleep(30)
+        monkeypatch.undo()
+        await asyncio.sleep(30)
+        async with working(new, only=["quote"]):
+            await asyncio.sleep(30)
+            request = ListResultTypes((await (mq := await new.client()).topics.describe(topic)).id, 0, "workers")
+            group = mq._shell.core.routing.group_of(topic, 0)
+            declared = await ask_for(mq._shell, request, ListResultTypesReply, group=group)
+    assert declared.types == tuple([app._selected(["quote"])[topic]._signature.result_type.hash for app in (old, new)])
 
 
 async def test_sent_value_arrives_as_its_type(virtual_cluster):

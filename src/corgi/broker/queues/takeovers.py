@@ -165,6 +165,9 @@ class Takeovers(Service):
             return due[0]
         if not declaring or any(self._is_in_force(queue, one) for one, _ in declaring):
             queue.vacant_since = inf
+            # Until level 12: once it is active, the type of the running code must be stored before that of a deploy.
+            if any(self._storable(queue, one) != one for one, _ in declaring):
+                self._check_at[queue] = now + GRACE_S
             return None
         queue.vacant_since = min(queue.vacant_since, now)
         known = self._declared(queue).known
