@@ -302,9 +302,7 @@ async def _is_lost(mq: Corgi, mark: Received[bytes], fate: Fate) -> bool:
             mq.jobs, job_id.partition("/")[0], GROUP, _text(mark, "id"), mark.time - SEARCHED_BEFORE
         ):
             return True
-    elif (
-        has_key or fate is not Fate.UNFINISHED
-    ):  # in the second case, its worker is back, or that session is about to end too
+    elif has_key or fate is not Fate.UNFINISHED:  # without a key: its worker is back, or that session ends too
         _check_later(mark, is_ending=True)
         return False
     _ = mark.ack()  # it has sent its retry, or has died before its acknowledgement, so that the task is redelivered
